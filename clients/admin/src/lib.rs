@@ -9,12 +9,12 @@ use roost_proto::admin::admin_client::AdminClient;
 use roost_proto::admin::{
     Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BackupSnapshot, BeginBackupRequest,
     ChangeServiceRequest, ChangeServiceResponse, ExportAccountRequest, ExportedRow,
-    FinishBackupRequest, FinishUpgradeRequest, KeepBackupRequest, ListAccountsRequest,
-    PauseMovesRequest, ReadBackupRequest, RecoverShardRequest, RecoverShardResponse,
-    RemoveAccountRequest, RemoveDeviceRequest, RotateTokenRequest, SetNodeStateRequest,
-    SetNodeStateResponse, SetShardTargetRequest, ShardLoss, StatusRequest, StatusResponse,
-    SuspendAccountRequest, UnlockAccountRequest, UploadShardRequest, UploadShardResponse,
-    read_backup_request,
+    FinishBackupRequest, FinishUpgradeRequest, KeepBackupRequest, ListAccountsRequest, OwnedFile,
+    PauseMovesRequest, ReadBackupRequest, RecoverFileRequest, RecoverShardRequest,
+    RecoverShardResponse, RemoveAccountRequest, RemoveDeviceRequest, RotateTokenRequest,
+    SetNodeStateRequest, SetNodeStateResponse, SetShardTargetRequest, ShardLoss, StatusRequest,
+    StatusResponse, SuspendAccountRequest, UnlockAccountRequest, UploadShardRequest,
+    UploadShardResponse, read_backup_request,
 };
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{NodeState, ServiceChange};
@@ -27,6 +27,9 @@ const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Timeout for a backup snapshot, and for its next chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Size of the parts in which a file is sent. A node accepts requests of up to 16 KiB.
+const FILE_PART_BYTES: usize = 15 << 10;
 
 /// Error from an admin call.
 #[derive(Debug, thiserror::Error)]
@@ -477,7 +480,7 @@ impl Admin {
         .await
     }
 
-    /// Starts reading a shard snapshot or a file.
+    /// Starts reading a shard snapshot, a list of files, or a file.
     ///
     /// # Errors
     /// [`AdminError::Rejected`] with `NOT_FOUND` if the file was deleted, or `INVALID` if the
@@ -492,6 +495,35 @@ impl Admin {
         })
         .await
         .map(BackupChunks)
+    }
+
+    /// Writes the bytes at `offset` of a lost file. Call it for the whole content, in order; the
+    /// last call makes the file available again.
+    ///
+    /// # Errors
+    /// [`AdminError::Rejected`] with `NOT_FOUND` if the file was deleted, or `FORBIDDEN` if the
+    /// content is not the original.
+    pub async fn recover_file(
+        &self,
+        file: &OwnedFile,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), AdminError> {
+        for (part, offset) in bytes
+            .chunks(FILE_PART_BYTES)
+            .zip((offset..).step_by(FILE_PART_BYTES))
+        {
+            let request = RecoverFileRequest {
+                file: Some(file.clone()),
+                offset,
+                bytes: bytes.slice_ref(part),
+            };
+            self.call(request, async |mut client, request| {
+                client.recover_file(request).await
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     /// Records that the backup of a snapshot is complete. `time_ms` is the snapshot's time, in

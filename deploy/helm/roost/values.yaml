@@ -101,8 +101,10 @@ monitoring:
 
 backup:
   enabled: false
-  # Such as s3://bucket/roost. Requires bucketSecret.
+  # Such as s3://bucket/roost. Requires one of the two bucketSecret values.
   repository: ""
+  # Like the top-level bucketSecret, which it replaces for a repository at another provider.
+  bucketSecret: ""
   # Name of the Secret whose `key` key holds the backup key.
   keySecret: roost-backup
   # In UTC.

@@ -242,6 +242,7 @@ pub fn query_cost<'a>(query: &'a Query) -> Cost<'a> {
         Query::ChargeBudget(_)
         | Query::ReadLookupBudget(_)
         | Query::ListUsers(_)
+        | Query::ListFiles(_)
         | Query::ReadCluster(_)
         | Query::FindRequiredMedia(_)
         | Query::CheckQuorum(_)

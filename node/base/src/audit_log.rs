@@ -33,6 +33,10 @@ pub enum Action {
     /// Appears only in replay lists for a restore, because blocking is a user action, not an admin
     /// command.
     Block,
+    /// An app's backend has removed content or restricted a user; see [`AuditRecord::change`].
+    Moderate,
+    /// An app's backend has replaced a user's display name.
+    RenameUser,
     GrantToken,
     RevokeToken,
     SetWebhook,
@@ -47,6 +51,8 @@ pub enum Action {
     FinishUpgrade,
     ChangeAdminToken,
     Backup,
+    ListLostFiles,
+    RecoverFile,
     /// Calls with an invalid admin token.
     Rejected,
 }
@@ -63,13 +69,16 @@ pub struct AuditRecord {
     /// Pseudonym of the account; see [`audit_id`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub account: String,
-    /// The device, token, node or shard that the command targets; the blocked user; or the number
-    /// of rejected calls.
+    /// The device, token, node or shard that the command targets; the blocked user; the kind of
+    /// moderation; or the number of rejected calls.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// The number of the removed device. Unlike its name, the device cannot change it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<u32>,
+    /// The encrypted shard command of a moderation.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub change: String,
     /// Outcome of the command. Absent in the record that is written before the command runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,

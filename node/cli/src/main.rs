@@ -111,6 +111,10 @@ enum Command {
     /// Restore a backup as a new cluster: to the waiting nodes if cluster.restore is set, and
     /// otherwise into an empty data directory. If interrupted, rerun the command to complete it.
     Restore(backup::RestoreArgs),
+    /// List the user files that have no copy left, or recover them from a backup (requires the
+    /// admin token).
+    #[command(subcommand)]
+    LostFiles(backup::lost_files::Action),
     /// List or delete files that old clusters left in the media bucket.
     Bucket(bucket_cleanup::Args),
     /// Rotate the admin token.
@@ -128,6 +132,7 @@ impl Command {
         match self {
             Self::Account(_) | Self::Shard(_) | Self::Status(_) | Self::Top(_) => true,
             Self::Upgrade(_) | Self::Backup(_) | Self::Bucket(_) | Self::AdminToken(_) => true,
+            Self::LostFiles(_) => true,
             Self::Node(args) => args.action.is_some(),
             _ => false,
         }
@@ -205,6 +210,7 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
             Command::Upgrade(args) => upgrade::run(args, &server).await,
             Command::Backup(args) => backup::run(args, &server).await,
             Command::Restore(args) => backup::restore(args).await,
+            Command::LostFiles(action) => backup::lost_files::run(action, &server).await,
             Command::Bucket(args) => bucket_cleanup::run(args, &server).await,
             Command::AdminToken(args) => token::rotate(args, &server).await,
             Command::Token => token::run(),

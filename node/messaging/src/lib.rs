@@ -5,6 +5,7 @@
 //! through [`limiter`], which charges each request to the caller's rate limits.
 
 pub mod accounts;
+pub mod audit;
 pub mod jobs;
 pub mod limiter;
 pub mod media;

@@ -10,6 +10,7 @@ use roost_client::{
     AccountClient, Accounts, AttachOptions, Client, Credentials, Cursor, Error, File, Incoming,
     SendOptions,
 };
+use roost_proto::admin::OwnedFile;
 use roost_test_harness::backups::{Backups, start_empty_nodes};
 use roost_test_harness::cli_runner::{Cli, Output};
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
@@ -362,13 +363,14 @@ async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
 
 /// A copy of the admin token does not give access to the cluster secret, because rotating the token
 /// could not undo such a leak. A file that is corrupt in the repository is copied again. A file
-/// that the cluster has lost makes one backup fail, but does not block later backups.
+/// that the cluster has lost makes one backup fail, but does not block later backups. A lost file
+/// that an earlier backup has can be recovered.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
-    upload(&cluster, &ann, FILE_BYTES).await?;
+    let backed_up = upload(&cluster, &ann, FILE_BYTES).await?;
     let backups = Backups::create(&cluster).await?;
     let copy = cluster.directory().join("copied.token");
     fs::copy(cluster.local.node(1).admin_token_file(), &copy)?;
@@ -405,7 +407,7 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
         .await?
         .expect(cli_runner::OK)?;
 
-    upload(&cluster, &ann, FILE_BYTES + 1).await?;
+    let newer = upload(&cluster, &ann, FILE_BYTES + 1).await?;
     for file in test_cluster::list_files(&cluster.local.node(1).data_dir().join("media"))? {
         fs::remove_file(file)?;
     }
@@ -441,6 +443,31 @@ async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
         poll_until(STEP_TIMEOUT, "the loss to be confirmed", is_confirmed).await?;
     }
     target.tear_down().await?;
+
+    let is_listed = async || {
+        let output = backups.cli.run(&["lost-files", "list"]).await?;
+        let listing = output.expect(cli_runner::OK)?.stdout;
+        anyhow::Ok([&backed_up, &newer].map(|file| listing.contains(&file.id)))
+    };
+    ensure!(is_listed().await? == [true, true]);
+    let output = backups.run(&["lost-files", "recover"], &[]).await?;
+    output.expect(cli_runner::REJECTED)?;
+    let forged = OwnedFile {
+        owner: ANN.to_owned(),
+        id: newer.id.clone(),
+    };
+    let content = vec![0; FILE_BYTES + 1].into();
+    ensure!(
+        cluster
+            .admin()?
+            .recover_file(&forged, 0, content)
+            .await
+            .is_err()
+    );
+    ensure!(is_listed().await? == [false, true]);
+    let account = account_client(&cluster, &ann)?;
+    let path = account.download(ANN, &backed_up, cluster.directory(), |_, _| ());
+    ensure!(fs::read(path.await?)? == file_content(FILE_BYTES));
     cluster.finish().await
 }
 
@@ -624,14 +651,14 @@ async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Resul
     cluster.finish().await
 }
 
-/// The nodes upload their shards to a bucket and download them again. Until all have finished, none
-/// serves, even after a restart without `cluster.restore`.
+/// The nodes upload their shards to a bucket and download them again, with the command's
+/// credentials. Until all have finished, none serves, even after a restart without
+/// `cluster.restore`.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn nodes_back_up_and_restore_their_own_shards() -> Result<()> {
     let bucket = Bucket::start().await?;
     let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(2), |config| config)?;
-    bucket.configure(&mut cluster);
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
     let ann = cluster.add_device(ANN, "phone").await?;
@@ -639,7 +666,10 @@ async fn nodes_back_up_and_restore_their_own_shards() -> Result<()> {
     let file = upload(&cluster, &ann, FILE_BYTES).await?;
     send(&cluster, &ann, BOB, "queued").await?;
     let mut backups = Backups::create(&cluster).await?;
-    backups.cli = backups.cli.env(bucket.env());
+    let variables = bucket.env().into_iter();
+    let variables = variables.map(|(name, value)| (format!("BACKUP_{name}"), value));
+    let other_provider = ("AWS_ENDPOINT_URL".into(), "http://127.0.0.1:9".into());
+    backups.cli = backups.cli.env(variables.chain([other_provider]).collect());
     "s3://pictures/backups".clone_into(&mut backups.location);
     cluster.kill(3).await?;
     for command in [&["backup", "init"][..], &["backup"]] {

@@ -101,10 +101,17 @@ command:
 
 {{/* The environment of a node and of a restore. Ends with `env`, so callers can add more. */}}
 {{- define "roost.environment" -}}
-{{- with .Values.bucketSecret -}}
+{{- if or .Values.bucketSecret .Values.backup.bucketSecret -}}
 envFrom:
+{{- with .Values.bucketSecret }}
 - secretRef:
     name: {{ quote . }}
+{{- end }}
+{{- with .Values.backup.bucketSecret }}
+- prefix: BACKUP_
+  secretRef:
+    name: {{ quote . }}
+{{- end }}
 {{ end -}}
 env:
 - name: ROOST_CONFIG

@@ -310,6 +310,12 @@ impl ClusterSecret {
         hash(&self.secret, "backup file", &[id.as_bytes(), digest])
     }
 
+    /// Derives the key that encrypts the commands in the audit log.
+    #[must_use]
+    pub fn audit_log_key(&self) -> [u8; 32] {
+        hash(&self.secret, "audit log", &[])
+    }
+
     /// Derives the secret that signs a service account's webhook requests.
     #[must_use]
     pub fn webhook_secret(&self, service: &str, salt: u64) -> String {

@@ -205,7 +205,8 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
     );
     if status.lost_files > 0 {
         let files = format_count(status.lost_files, "user file");
-        text += &format!("{files} lost; see RoostFilesLost in the runbook\n");
+        text +=
+            &format!("{files} lost; see `roost lost-files` and RoostFilesLost in the runbook\n");
     }
     text + &format_health(status) + "\n"
 }

@@ -288,6 +288,9 @@ impl Replica {
                 self.read(|rows| authorized_queries::users(rows, &request))
                     .await?,
             ),
+            shard_request::Request::ListFiles(request) => shard_response::Response::Files(
+                self.read(|rows| Ok(read::files(rows, request)?)).await?,
+            ),
             shard_request::Request::ReadCluster(request) => shard_response::Response::Cluster(
                 Box::new(self.read_cluster(request.known_epoch).await?),
             ),

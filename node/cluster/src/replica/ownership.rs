@@ -49,6 +49,7 @@ pub fn subjects(request: &Request) -> Subjects {
             return ids.map(BlobId::owner_hash).collect();
         }
         Request::ListUsers(_)
+        | Request::ListFiles(_)
         | Request::ExportRestrictions(_)
         | Request::ReadCluster(_)
         | Request::CheckQuorum(_)

@@ -1,10 +1,12 @@
 //! The operations of an app's backend on its users and groups.
 //!
 //! They act with an administrator's authority, so they take only an [`AppUser`] or [`AppGroup`].
-//! A user who signed up by phone number cannot be passed to them.
+//! A user who signed up by phone number cannot be passed to them. Each change goes through the
+//! [`Auditor`], which logs it if it is moderation.
 
 use bytes::Bytes;
 use roost_base::app_id_mapping;
+use roost_base::audit_log;
 use roost_base::ids::{GROUP_PREFIX, UserId};
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::Group;
@@ -14,13 +16,14 @@ use roost_proto::peer::{AccessListEntry, AccountState, ReadAccessList, ReadGroup
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
-    AccessList, AddAppUser, DeleteMessage, Moderation, RemoveAccount, RemoveAllDevices,
-    RemoveDevice, SetPeer, Suspend, moderation,
+    AccessList, AddAppUser, ChangeGroup, DeleteMessage, Moderation, RemoveAccount,
+    RemoveAllDevices, RemoveDevice, SetPeer, Suspend, moderation,
 };
 use roost_proto::v1::{Code, Error};
 
 use super::app_users::sanitize_name;
 use super::{Accounts, Identity, invalid, unexpected_response};
+use crate::audit::Auditor;
 use crate::limiter::Caller;
 
 /// Maximum number of attempts to make the two directions of a pair agree.
@@ -91,6 +94,7 @@ impl Accounts {
     /// earlier account with this id is being erased; `UNAVAILABLE`.
     pub async fn put_app_user(
         &self,
+        auditor: &Auditor,
         user: &AppUser,
         name: &str,
         removes_avatar: bool,
@@ -101,7 +105,18 @@ impl Accounts {
             device: None,
             removes_avatar,
         };
-        self.propose_for(user, Command::AddAppUser(add)).await?;
+        let old_name = match name {
+            "" => String::new(),
+            _ => self.app_user_name(user).await?,
+        };
+        let replaces_name = !old_name.is_empty() && old_name != add.name;
+        let change = self.propose_for(auditor, user, Command::AddAppUser(add));
+        if replaces_name {
+            let action = audit_log::Action::RenameUser;
+            auditor.with_audit(action, &user.0, "", change).await?;
+        } else {
+            change.await?;
+        }
         if removes_avatar || !name.is_empty() {
             self.announce_profile(&self.deviceless_identity(user.0.clone()));
         }
@@ -115,6 +130,7 @@ impl Accounts {
     /// had this seq; `QUEUE_FULL`, `OVERLOADED`, `UNAVAILABLE`.
     pub async fn delete_direct_message(
         &self,
+        auditor: &Auditor,
         recipient: &AppUser,
         author: &UserId,
         seq: u64,
@@ -124,7 +140,7 @@ impl Accounts {
             to: recipient.0.to_string(),
             seq,
         };
-        self.propose_for(recipient, Command::DeleteMessage(delete))
+        self.propose_for(auditor, recipient, Command::DeleteMessage(delete))
             .await
     }
 
@@ -166,12 +182,18 @@ impl Accounts {
     ///
     /// # Errors
     /// `NOT_FOUND` if the user has no account; `UNAVAILABLE`.
-    pub async fn suspend_app_user(&self, user: &AppUser, suspended: bool) -> Result<(), Error> {
+    pub async fn suspend_app_user(
+        &self,
+        auditor: &Auditor,
+        user: &AppUser,
+        suspended: bool,
+    ) -> Result<(), Error> {
         let suspend = Suspend {
             user: user.0.to_string(),
             suspended,
         };
-        self.propose_for(user, Command::Suspend(suspend)).await
+        self.propose_for(auditor, user, Command::Suspend(suspend))
+            .await
     }
 
     /// Removes one device, or all of them if `device` is `None`.
@@ -180,6 +202,7 @@ impl Accounts {
     /// `NOT_FOUND` if the user has no account; `UNAVAILABLE`.
     pub async fn sign_out_app_user(
         &self,
+        auditor: &Auditor,
         user: &AppUser,
         device: Option<u32>,
     ) -> Result<(), Error> {
@@ -192,19 +215,20 @@ impl Accounts {
             }),
             None => Command::RemoveAllDevices(RemoveAllDevices { user: id }),
         };
-        self.propose_for(user, command).await
+        self.propose_for(auditor, user, command).await
     }
 
     /// Erases a user. This is a single command, after which the shard finishes the work on its own.
     ///
     /// # Errors
     /// `NOT_FOUND` if the user has never had an account; `UNAVAILABLE`.
-    pub async fn erase_app_user(&self, user: &AppUser) -> Result<(), Error> {
+    pub async fn erase_app_user(&self, auditor: &Auditor, user: &AppUser) -> Result<(), Error> {
         let remove = RemoveAccount {
             user: user.0.to_string(),
             ..RemoveAccount::default()
         };
-        self.propose_for(user, Command::RemoveAccount(remove)).await
+        self.propose_for(auditor, user, Command::RemoveAccount(remove))
+            .await
     }
 
     /// Returns a page of a user's data. `page_token` is empty for the first page.
@@ -226,12 +250,18 @@ impl Accounts {
     ///
     /// # Errors
     /// `NOT_FOUND` if either user has no account; `INVALID` if they are the same; `UNAVAILABLE`.
-    pub async fn allow_pair(&self, first: &AppUser, second: &AppUser) -> Result<(), Error> {
-        match self.set_pair([first, second], true).await {
+    pub async fn allow_pair(
+        &self,
+        auditor: &Auditor,
+        first: &AppUser,
+        second: &AppUser,
+    ) -> Result<(), Error> {
+        match self.set_pair(auditor, [first, second], true).await {
             // A user may have been erased after one direction was stored.
-            Err(error) if error.code() == Code::NotFound => {
-                self.forbid_pair(first, second).await.and(Err(error))
-            }
+            Err(error) if error.code() == Code::NotFound => self
+                .forbid_pair(auditor, first, second)
+                .await
+                .and(Err(error)),
             result => result,
         }
     }
@@ -240,8 +270,13 @@ impl Accounts {
     ///
     /// # Errors
     /// `INVALID` if the users are the same; `UNAVAILABLE`.
-    pub async fn forbid_pair(&self, first: &AppUser, second: &AppUser) -> Result<(), Error> {
-        self.set_pair([first, second], false).await
+    pub async fn forbid_pair(
+        &self,
+        auditor: &Auditor,
+        first: &AppUser,
+        second: &AppUser,
+    ) -> Result<(), Error> {
+        self.set_pair(auditor, [first, second], false).await
     }
 
     /// Returns a group, without the members who signed up by phone number.
@@ -267,6 +302,7 @@ impl Accounts {
     /// `NOT_FOUND` if the group or message does not exist; `OVERLOADED`, `UNAVAILABLE`.
     pub async fn moderate(
         &self,
+        auditor: &Auditor,
         service: &Identity,
         group: &AppGroup,
         action: moderation::Action,
@@ -274,7 +310,7 @@ impl Accounts {
         let action = Action::Moderate(Moderation {
             action: Some(action),
         });
-        self.propose_group_action(service, &group.0, action).await
+        self.change_app_group(auditor, service, group, action).await
     }
 
     /// Returns up to `limit` users of an access list who sort after `after`, which may be empty.
@@ -317,12 +353,17 @@ impl Accounts {
 
     /// Stores both directions of a pair. The row of the user with the lower id decides, and is read
     /// again after each write of the other row, so that concurrent calls leave the two equal.
-    async fn set_pair(&self, mut users: [&AppUser; 2], mut is_allowed: bool) -> Result<(), Error> {
+    async fn set_pair(
+        &self,
+        auditor: &Auditor,
+        mut users: [&AppUser; 2],
+        mut is_allowed: bool,
+    ) -> Result<(), Error> {
         users.sort_by_key(|user| user.0.as_str());
         let [lower, higher] = users;
-        self.set_peer(lower, higher, is_allowed).await?;
+        self.set_peer(auditor, lower, higher, is_allowed).await?;
         for _ in 0..PAIR_ATTEMPTS_MAX {
-            self.set_peer(higher, lower, is_allowed).await?;
+            self.set_peer(auditor, higher, lower, is_allowed).await?;
             let request = ReadAccessList {
                 list: AccessList::Peers.into(),
                 only_user: higher.0.to_string(),
@@ -343,6 +384,7 @@ impl Accounts {
 
     async fn set_peer(
         &self,
+        auditor: &Auditor,
         user: &AppUser,
         peer: &AppUser,
         is_allowed: bool,
@@ -357,11 +399,37 @@ impl Accounts {
             peer: peer.0.to_string(),
             peer_incarnation,
         };
-        self.propose_for(user, Command::SetPeer(set)).await
+        self.propose_for(auditor, user, Command::SetPeer(set)).await
     }
 
-    async fn propose_for(&self, user: &AppUser, command: Command) -> Result<(), Error> {
-        self.propose(Caller::Trusted, &user.0, command).await
+    pub(super) async fn change_app_group(
+        &self,
+        auditor: &Auditor,
+        service: &Identity,
+        group: &AppGroup,
+        action: Action,
+    ) -> Result<(), Error> {
+        let change = Command::ChangeGroup(ChangeGroup {
+            group: group.0.to_string(),
+            requester: service.user.to_string(),
+            action: Some(action),
+        });
+        let propose = |command| self.propose(service.caller(), &group.0, command);
+        auditor
+            .with_moderation_audit(&group.0, change, propose)
+            .await
+    }
+
+    async fn propose_for(
+        &self,
+        auditor: &Auditor,
+        user: &AppUser,
+        command: Command,
+    ) -> Result<(), Error> {
+        let propose = |command| self.propose(Caller::Trusted, &user.0, command);
+        auditor
+            .with_moderation_audit(&user.0, command, propose)
+            .await
     }
 }
 

@@ -18,6 +18,7 @@ use roost_state::shard::NAMES_MAX;
 
 use super::contacts::validate_avatar;
 use super::{Accounts, AppGroup, Identity, invalid, random_code, unexpected_response};
+use crate::audit::Auditor;
 
 /// Length of a group invite code, at 5 bits per character.
 const INVITE_CODE_CHARS: usize = 26;
@@ -131,6 +132,7 @@ impl Accounts {
     /// respond in time.
     pub async fn manage_group(
         &self,
+        auditor: &Auditor,
         actor: &Identity,
         group: &AppGroup,
         edit: GroupEdit,
@@ -141,7 +143,7 @@ impl Accounts {
             name: validate_group_name(&edit.name)?,
             ..edit
         };
-        self.propose_group_action(actor, group.id(), Action::EditAsService(edit))
+        self.change_app_group(auditor, actor, group, Action::EditAsService(edit))
             .await?;
         self.wait_for_joins(group, new_members).await
     }
@@ -172,7 +174,7 @@ impl Accounts {
         Err(client_errors::retryable(Code::Unavailable, reason, 0))
     }
 
-    pub(super) async fn propose_group_action(
+    async fn propose_group_action(
         &self,
         actor: &Identity,
         group: &UserId,

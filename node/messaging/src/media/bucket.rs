@@ -98,28 +98,36 @@ impl Usage {
 }
 
 /// An object store, which other processes may also read and write.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Bucket {
-    store: Arc<dyn ObjectStore>,
-    prefix: Path,
+    pub(super) store: Arc<dyn ObjectStore>,
+    pub(super) prefix: Path,
 }
 
-/// Opens a URL such as `s3://bucket/path`, and returns the store and the path. The region, the
-/// credentials and any non-Amazon endpoint come from the standard S3 environment variables, such as
-/// `AWS_REGION`, `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT_URL`.
-///
-/// # Errors
-/// Fails if the URL or a variable is invalid.
-pub fn open_s3(url: &str) -> anyhow::Result<(Arc<dyn ObjectStore>, Path)> {
-    tls::install_provider();
-    let aws_variable = |(name, value): (OsString, OsString)| {
-        let name = name.into_string().ok()?;
+/// Returns the environment variables whose names start with `prefix` and `AWS_`, without `prefix`.
+#[must_use]
+pub fn s3_variables(prefix: &str) -> BTreeMap<String, String> {
+    let select = |(name, value): (OsString, OsString)| {
+        let name = name.to_str()?.strip_prefix(prefix)?.to_owned();
         let value = value.into_string().ok()?;
         name.starts_with("AWS_").then_some((name, value))
     };
+    std::env::vars_os().filter_map(select).collect()
+}
+
+/// Opens a URL such as `s3://bucket/path`, and returns the store and the path. The region, the
+/// credentials and any non-Amazon endpoint come from the standard [variables](s3_variables), such
+/// as `AWS_REGION`, `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT_URL`.
+///
+/// # Errors
+/// Fails if the URL or a variable is invalid.
+pub fn open_s3(
+    url: &str,
+    variables: BTreeMap<String, String>,
+) -> anyhow::Result<(Arc<dyn ObjectStore>, Path)> {
+    tls::install_provider();
     let (name, default) = REQUEST_TIMEOUT_OPTION;
-    let options = std::iter::once((name.to_owned(), default.to_owned()))
-        .chain(std::env::vars_os().filter_map(aws_variable));
+    let options = std::iter::once((name.to_owned(), default.to_owned())).chain(variables);
     let (store, prefix) = parse_url_opts(&Url::parse(url)?, options)?;
     Ok((store.into(), prefix))
 }
@@ -133,7 +141,7 @@ impl Bucket {
         if settings.bucket.is_empty() {
             return Ok(None);
         }
-        let (store, prefix) = open_s3(&settings.bucket)?;
+        let (store, prefix) = open_s3(&settings.bucket, s3_variables(""))?;
         Ok(Some(Self { store, prefix }))
     }
 
@@ -339,5 +347,10 @@ impl Writer {
 
     pub async fn finish(mut self) -> std::io::Result<()> {
         self.0.shutdown().await
+    }
+
+    /// Deletes the parts that have been uploaded.
+    pub async fn abort(mut self) -> Result<(), Error> {
+        self.0.abort().await
     }
 }

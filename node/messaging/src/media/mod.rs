@@ -9,6 +9,7 @@
 mod access;
 mod bucket;
 mod cleaner;
+mod restore_claim;
 mod signed_urls;
 mod tiering;
 mod transfer_limits;
@@ -18,9 +19,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use bucket::{Bucket, Usage, open_s3};
+pub use bucket::{Bucket, Usage, open_s3, s3_variables};
 use bytes::Bytes;
 use futures::future::join_all;
+pub use restore_claim::RestoreClaim;
 use roost_base::ids::{NodeId, ShardId, UserId};
 use roost_base::rate_limiters::{ByteThrottle, KeyedSemaphore};
 use roost_cluster::blobs::{BlobId, DIGEST_BYTES};

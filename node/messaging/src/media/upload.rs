@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use roost_base::ids::{NodeId, user_hash};
+use roost_base::ids::{NodeId, UserId, user_hash};
 use roost_cluster::blobs::BLOCK_BYTES;
 use roost_cluster::router::client_errors;
 use roost_proto::peer::media_request::Step;
@@ -59,6 +59,35 @@ impl Media {
             .get(majority_index)
             .copied()
             .ok_or_else(no_quorum_error)
+    }
+
+    /// Writes a part of a lost file to its nodes, at most [`BLOCK_BYTES`]. The last part makes the
+    /// file available again. Does nothing unless the file is lost.
+    ///
+    /// # Errors
+    /// Same as [`Writer::write`] and [`Writer::finish`]; `FORBIDDEN` if the content is not the
+    /// original.
+    pub async fn recover(
+        self: &Arc<Self>,
+        owner: UserId,
+        id: &str,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), Error> {
+        let file = self.find_any(owner.as_str(), id).await?;
+        if !file.row.is_lost {
+            return Ok(());
+        }
+        let offset = offset.min(file.row.size);
+        let owner = self.internal_identity(owner);
+        let mut writer = self.open_writer(owner.clone(), file, offset);
+        writer.write(bytes).await?;
+        if !writer.is_complete() {
+            return Ok(());
+        }
+        writer.finish().await?;
+        let found = change_media::Step::SetLost(false);
+        self.propose_change(&owner, id, found).await
     }
 
     /// Resumes one of this user's uploads at the offset returned by [`Media::stored_bytes`].

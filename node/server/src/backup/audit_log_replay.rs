@@ -1,4 +1,4 @@
-//! Reapplies account changes made after a backup, so that a restore does not undo them.
+//! Reapplies account changes and moderation, so that a restore does not undo them.
 //!
 //! The input is each node's [audit log](roost_base::audit_log). An operator can add lines for
 //! changes that users made themselves; such lines omit `time` and use a phone number as `account`.
@@ -15,6 +15,7 @@ use roost_base::audit_log;
 use roost_base::audit_log::{Action, AuditRecord, Outcome, Position};
 use roost_base::auth::{ClusterSecret, Hash};
 use roost_base::ids::{ShardId, UserId, UserRef, validate_device_name};
+use roost_messaging::audit::moderation;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{
@@ -26,6 +27,9 @@ use roost_state::shard::read::Reader;
 
 /// Number of accounts read per page.
 const PAGE_SIZE: usize = 1_024;
+
+/// The fields that the lines of one request share.
+type Request = (Action, [String; 3]);
 
 /// The lines of one or more audit logs, each with its verdict.
 #[derive(Debug, Default)]
@@ -55,6 +59,7 @@ pub enum Verdict {
     TokenRevoked,
     WebhookRemoved,
     DeviceLost,
+    NameLost,
     NoAccount,
     NoDevice,
     Rejected,
@@ -99,7 +104,8 @@ impl Verdict {
             Self::DeviceLost => {
                 "NOT replayed: the log does not contain keys, so add the device again"
             }
-            Self::NoAccount => "NOT replayed: the account does not exist in the restored cluster",
+            Self::NameLost => "NOT replayed: the log does not contain names, so set the name again",
+            Self::NoAccount => "NOT replayed: the restored cluster has no such account or group",
             Self::NoDevice => "NOT replayed: the account has no such device in the backup",
             Self::Rejected => "NOT replayed: the restored cluster rejected the change",
             Self::UnknownOutcome => {
@@ -130,15 +136,13 @@ impl Replay {
     pub fn add(&mut self, file: &str, text: &str) -> Result<()> {
         ensure!(!text.trim().is_empty(), "{file} is empty");
         // Indexes of the requests that have no outcome yet.
-        let mut open_requests: HashMap<(Action, String, String), Vec<usize>> = HashMap::new();
+        let mut open_requests: HashMap<Request, Vec<usize>> = HashMap::new();
         for (number, text) in (1..)
             .zip(text.lines())
             .filter(|(_, raw_line)| !raw_line.trim().is_empty())
         {
             let mut line = parse(text).with_context(|| format!("{file}, line {number}"))?;
-            let requests =
-                open_requests.entry((line.command, line.account.clone(), line.name.clone()));
-            let requests = requests.or_default();
+            let requests = open_requests.entry(request(&line)).or_default();
             // An interrupted removal may have taken effect, so that its repeat finds no device.
             if line.outcome.is_some() && line.device.is_none() {
                 let mut earlier_requests = requests.iter().rev();
@@ -232,15 +236,14 @@ impl Replay {
     }
 }
 
+fn request(line: &AuditRecord) -> Request {
+    let fields = [&line.account, &line.name, &line.change];
+    (line.command, fields.map(String::clone))
+}
+
 /// Returns the fields that all copies of a logged change share.
-fn identity(line: &AuditRecord) -> Option<(Position, Action, String, String)> {
-    let position = position(line)?.clone();
-    Some((
-        position,
-        line.command,
-        line.account.clone(),
-        line.name.clone(),
-    ))
+fn identity(line: &AuditRecord) -> Option<(Position, Request)> {
+    Some((position(line)?.clone(), request(line)))
 }
 
 /// Returns the position at which a change first took effect, or `None` if an operator has just
@@ -450,6 +453,11 @@ fn replay_command(
     let remove_webhook = || change_service(Change::Webhook(Webhook::default()));
     let command = match line.command {
         Action::AddDevice => return Some((None, Verdict::DeviceLost)),
+        Action::RenameUser => return Some((None, Verdict::NameLost)),
+        Action::Moderate => match moderation::open(secret, &line.change) {
+            Some(command) => command,
+            None => return Some((None, Verdict::Rejected)),
+        },
         Action::RemoveDevice => {
             let device = line.device.unwrap_or(0);
             Command::RemoveDevice(RemoveDevice { device, user, name, by_device: 0 })
@@ -481,6 +489,9 @@ fn replay_command(
         Action::SetWebhook => return Some((Some(remove_webhook()), Verdict::WebhookRemoved)),
         // These are read-only.
         Action::ExportAccount | Action::ListAccounts | Action::Backup | Action::Rejected
+        | Action::ListLostFiles
+        // A backup has its own copy of the file.
+        | Action::RecoverFile
         // A restored cluster has new nodes and a new admin token, and raises its feature level
         // automatically.
         | Action::SetNodeState | Action::RecoverShard | Action::SetShardTarget

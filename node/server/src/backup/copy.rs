@@ -15,12 +15,14 @@ use roost_base::ids::ReplicaId;
 use roost_client::Code;
 use roost_cluster::raft::ExportedRows;
 use roost_proto::admin::read_backup_request::Part;
-use roost_proto::admin::{OwnedFile, ShardSnapshot};
+use roost_proto::admin::{CurrentFiles, OwnedFile, ShardSnapshot};
 use roost_proto::storage::{FileStatus, ManifestFile, Media, ShardManifest};
+use roost_state::shard::read::describe_file;
 use roost_state::storage::keys::{Key, StatePrefix};
 use roost_state::storage::{Column, keys};
 use tokio::time::{Instant, sleep};
 
+use super::current_files::with_late_files;
 use super::repository::file_object;
 use super::{FILE_CONCURRENCY, ShardObjects, none_if_corrupt};
 
@@ -95,6 +97,11 @@ pub(crate) async fn copy_shard(
     let mut manifest = ShardManifest::default();
     let mut files = Vec::new();
     let mut is_complete = false;
+    let selection = CurrentFiles {
+        shard: snapshot.shard,
+        shards: snapshot.shards,
+        only_lost: false,
+    };
     let chunks = inspect_chunks(source.read(Part::Shard(snapshot)).await?, |chunk| {
         let Some(chunk) = chunk else {
             return Ok(is_complete.then_some(()).ok_or(Incomplete)?);
@@ -105,6 +112,7 @@ pub(crate) async fn copy_shard(
     });
     let state_bytes = objects.repository.write(&objects.names[0], chunks).await?;
     objects.open_state(state_bytes).await?.verify().await?;
+    let mut files = with_late_files(source, selection, files).await?;
     Ok(ShardManifest {
         state_bytes,
         new_file_bytes: copy_files(source, objects, &mut files).await?,
@@ -243,19 +251,8 @@ fn list_files(chunk: ExportedRows, files: &mut Vec<ManifestFile>) -> Result<()> 
     for (key, payload) in rows.filter(|(key, _)| key.starts_with(&first[prefix.len()..])) {
         let key = [&prefix[..], &key].concat();
         let row = Media::decode(payload.unwrap_or_default())?;
-        if let (Key::Media(_, owner, id), true) =
-            (Key::decode(Column::State, &key)?, row.is_complete)
-        {
-            files.push(ManifestFile {
-                owner: owner.to_owned(),
-                id: id.to_owned(),
-                size: row.size,
-                // Copy the digest, because the row shares its buffer with the entire chunk.
-                digest: Bytes::copy_from_slice(&row.digest),
-                is_in_bucket: row.is_in_bucket,
-                is_lost: row.is_lost,
-                status: FileStatus::Stored.into(),
-            });
+        if let Key::Media(_, owner, id) = Key::decode(Column::State, &key)? {
+            files.extend(describe_file(owner.to_owned(), id.to_owned(), row));
         }
     }
     Ok(())

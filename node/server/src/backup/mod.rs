@@ -17,12 +17,15 @@
 //! manifest. A file's key is derived from the cluster secret and the file's digest. The meta shard
 //! is not backed up, because a restored cluster has different nodes.
 
+mod access;
 pub mod audit_log_replay;
 mod copy;
+mod current_files;
 mod encryption;
 #[cfg(test)]
 mod generated_tests;
 mod lock;
+pub mod lost_files;
 mod name;
 mod progress;
 mod prune;
@@ -34,6 +37,7 @@ mod verify;
 mod write;
 
 pub(crate) use copy::{Source, copy_shard};
+pub(crate) use current_files::restore_commands;
 pub use encryption::Key;
 pub use lock::Lock;
 pub use name::Name;

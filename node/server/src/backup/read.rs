@@ -13,6 +13,7 @@ use roost_proto::storage::{
     BackupManifest, FileList, FileStatus, FileTotals, ManifestFile, ShardLocation,
 };
 
+use super::access::Access;
 use super::encryption::{Corruption, Decryptor};
 use super::repository::{Repository, file_object, shard_objects};
 use super::{Damage, Key, Name, Progress, Verifier};
@@ -153,6 +154,7 @@ impl<'r> Backup<'r> {
             key: self.manifest.key.clone(),
             shard: shard as u32,
             attempt: self.manifest.shards[shard].attempt,
+            variables: self.repository.access.lend(),
         }
     }
 
@@ -163,13 +165,15 @@ impl<'r> Backup<'r> {
 }
 
 impl ShardObjects {
-    /// Connects to a repository without its key, with this process's credentials.
+    /// Connects to a repository without its key.
     pub(crate) fn connect(
         location: &ShardLocation,
         secret: ClusterSecret,
         progress: Arc<Progress>,
     ) -> Result<Self> {
-        let mut repository = Repository::connect(&location.repository, parse_key(location)?)?;
+        let access = Access::borrow(&location.variables)?;
+        let mut repository =
+            Repository::connect(&location.repository, parse_key(location)?, access)?;
         repository.progress = progress;
         Self::new(&repository, location, secret)
     }

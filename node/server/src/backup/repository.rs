@@ -21,6 +21,7 @@ use roost_messaging::media::open_s3;
 use roost_proto::storage::BackupManifest;
 use tokio::io::AsyncWriteExt as _;
 
+use super::access::Access;
 use super::encryption::{Corruption, Decryptor, Encryptor, Key};
 use super::{Name, Progress, lock};
 
@@ -47,6 +48,8 @@ pub struct Repository {
     pub(super) store: Arc<dyn ObjectStore>,
     /// `None` for a bucket.
     pub(super) directory: Option<PathBuf>,
+    /// Empty for a directory.
+    pub(super) access: Access,
     key: Key,
     /// The progress of the command that uses the repository.
     pub progress: Arc<Progress>,
@@ -124,7 +127,7 @@ impl Repository {
             let result = fs::DirBuilder::new().mode(0o700).create(location);
             result.with_context(|| format!("failed to create directory {location}"))?;
         }
-        let repository = Self::connect(location, key)?;
+        let repository = Self::connect(location, key, Access::from_environment())?;
         let has_config = repository.exists(CONFIG).await?;
         ensure!(
             !has_config && repository.list(BACKUPS).await?.is_empty(),
@@ -143,7 +146,7 @@ impl Repository {
     pub async fn open(location: &str, key: Key) -> Result<Self> {
         let exists = is_bucket(location)? || std::path::Path::new(location).try_exists()?;
         ensure!(exists, "{location} {NOT_A_REPOSITORY}");
-        let repository = Self::connect(location, key)?;
+        let repository = Self::connect(location, key, Access::from_environment())?;
         let corruption = match repository.read_to_end(CONFIG).await {
             Ok(_) => return Ok(repository),
             Err(error) => error.downcast::<Corruption>()?,
@@ -162,9 +165,9 @@ impl Repository {
         bail!("{location} cannot be opened with this key; a new key requires a new repository")
     }
 
-    pub(super) fn connect(location: &str, key: Key) -> Result<Self> {
+    pub(super) fn connect(location: &str, key: Key, access: Access) -> Result<Self> {
         let (store, directory): (Arc<dyn ObjectStore>, _) = if is_bucket(location)? {
-            let (store, prefix) = open_s3(location)?;
+            let (store, prefix) = open_s3(location, access.0.clone())?;
             (Arc::new(PrefixStore::new(store, prefix)), None)
         } else {
             let directory = LocalFileSystem::new_with_prefix(location)?;
@@ -173,6 +176,11 @@ impl Repository {
         };
         Ok(Self {
             location: (directory.as_ref()).map_or(location.into(), |it| it.display().to_string()),
+            access: if directory.is_none() {
+                access
+            } else {
+                Access::default()
+            },
             directory,
             ..Self::new(store, key)
         })
@@ -184,6 +192,7 @@ impl Repository {
             store,
             key,
             directory: None,
+            access: Access::default(),
             progress: Arc::default(),
         }
     }

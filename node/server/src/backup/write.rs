@@ -58,7 +58,7 @@ pub(super) trait Cluster {
 }
 
 /// A cluster that is reached through its admin API.
-struct Remote<'a> {
+pub(super) struct Remote<'a> {
     admin: &'a Admin,
     warn: &'a dyn Fn(&anyhow::Error),
     permits: Semaphore,
@@ -105,11 +105,7 @@ pub async fn write<'r>(
         Some(_) => LOCAL_COPIES_MAX,
         None => POLLS_MAX,
     };
-    let cluster = &Remote {
-        admin,
-        warn,
-        permits: Semaphore::new(permits),
-    };
+    let cluster = &Remote::new(admin, warn, permits);
     let writer = Writer {
         cluster,
         repository,
@@ -125,6 +121,17 @@ pub async fn write<'r>(
             // Free space in a full repository. If this also fails, the next command cleans up.
             drop(clean_up().await);
             Err(error)
+        }
+    }
+}
+
+impl<'a> Remote<'a> {
+    /// `permits` is the maximum number of concurrent copies or polls.
+    pub(super) fn new(admin: &'a Admin, warn: &'a dyn Fn(&anyhow::Error), permits: usize) -> Self {
+        Self {
+            admin,
+            warn,
+            permits: Semaphore::new(permits),
         }
     }
 }
@@ -342,6 +349,7 @@ impl<'a, C: Cluster> Writer<'a, C> {
             snapshot_id,
             shard,
             node: node.node.clone(),
+            shards: backup.manifest.shards.len() as u32,
         };
         // An abandoned attempt may still be writing, so each attempt has its own objects.
         let location = ShardLocation {
@@ -363,7 +371,7 @@ impl<'a, C: Cluster> Writer<'a, C> {
             ensure!(
                 (backup.shard(shard)?.names.iter()).all(|name| objects.contains_key(name)),
                 "shard {shard} is missing from the repository: it was deleted during the backup, \
-                 or a node's AWS variables point to another server"
+                 or a node reaches another S3 server than this command"
             );
         }
         Ok(())
@@ -431,7 +439,7 @@ async fn excuse_lost_files(backup: &mut Backup<'_>, previous: &Backup<'_>) -> Re
 }
 
 /// Returns the newest backup with a readable manifest, preferring those of this cluster.
-async fn latest_backup<'r>(
+pub(super) async fn latest_backup<'r>(
     repository: &'r Repository,
     mut names: Vec<Name>,
     cluster_id: &str,

@@ -25,6 +25,7 @@ use roost_cluster::listener::http2::Http2Server;
 use roost_cluster::listener::{
     Backpressure, Connection, ConnectionPermit, Listener, UNAUTHENTICATED_BYTES_MAX,
 };
+use roost_messaging::audit::Auditor;
 use roost_messaging::push;
 use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::accounts::accounts_server::AccountsServer;
@@ -44,7 +45,6 @@ use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 use tower_http::services::ServeDir;
 
 use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
-use super::admin::Auditor;
 use super::http_auth_and_errors::HttpError;
 use super::{http_api, http_auth_and_errors, media, public_url, websocket};
 

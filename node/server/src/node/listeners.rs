@@ -13,6 +13,7 @@ use roost_cluster::listener::{
 use roost_cluster::peer::LinkLimits;
 use roost_cluster::peer::server::Server;
 use roost_cluster::tls::public_certificate::Certificate;
+use roost_messaging::audit::Auditor;
 use roost_messaging::media::{Bucket, Media};
 use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::HELLO_TIMEOUT;
@@ -32,7 +33,7 @@ use super::bootstrap::Bootstrap;
 use super::core::Core;
 use super::fd_budget::FdBudget;
 use crate::edge::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
-use crate::edge::admin::{AdminService, Auditor};
+use crate::edge::admin::AdminService;
 use crate::edge::grpc_session::MessagingService;
 use crate::edge::{client_port, health_and_metrics, media, web_port, websocket};
 

@@ -1,5 +1,6 @@
-//! `roost backup` and `roost restore`.
+//! `roost backup`, `roost restore` and `roost lost-files`.
 
+pub(crate) mod lost_files;
 mod output;
 mod restore;
 
@@ -52,7 +53,8 @@ enum Action {
 #[derive(Debug, clap::Args)]
 struct RepositoryArgs {
     /// A directory, or a URL such as s3://bucket/path. S3 credentials are read from
-    /// AWS_ACCESS_KEY_ID and the other AWS environment variables, which the nodes need too.
+    /// AWS_ACCESS_KEY_ID and the other AWS environment variables, and are lent to the nodes.
+    /// Variables that start with BACKUP_AWS_ replace all of those.
     #[arg(value_name = "REPOSITORY")]
     location: String,
     /// File containing the backup encryption key; generate one with `roost token`. Keep a copy

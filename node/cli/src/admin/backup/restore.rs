@@ -21,8 +21,8 @@ use crate::user::message_output::{format_count, format_time};
 pub(crate) struct Args {
     #[command(flatten)]
     selection: SelectionArgs,
-    /// Reapply the account changes in this file that the backup does not include. Pass each node's
-    /// admin.log, or files with lines such as
+    /// Reapply the account changes and moderation in this file that the backup does not
+    /// include. Pass each node's admin.log, or files with lines such as
     /// {"command":"remove-device","account":"+49...","name":"phone"}. May be repeated.
     #[arg(long, value_name = "FILE")]
     replay: Vec<PathBuf>,
@@ -63,7 +63,8 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         allows_missing_files: args.without_lost_files,
         nodes: args.node,
     };
-    let restore = node::restore(&config, &mut backup, &mut replay, &options);
+    let notify = |notice: &str| eprintln!("{notice}");
+    let restore = node::restore(&config, &mut backup, &mut replay, &options, &notify);
     let restore_summary = with_progress(&repository, restore)
         .await
         .map_err(to_failure)?;
@@ -118,10 +119,10 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     };
     output.print_line(format!(
         "All changes since {} have been rolled back{replay_hint}: removed devices, erased \
-         accounts and revoked tokens are active again, and accounts and blocks added since then \
-         are lost.\nNext: unless this is a rehearsal on an isolated host, make sure that all \
-         nodes of the old cluster are stopped. {next_step}. The new admin token is in each node's \
-         data directory.",
+         accounts and revoked tokens are active again, moderation is undone, and accounts and \
+         blocks added since then are lost.\nNext: unless this is a rehearsal on an isolated \
+         host, make sure that all nodes of the old cluster are stopped. {next_step}. The new admin \
+         token is in each node's data directory.",
         format_time(manifest.time_ms),
     ))?;
     output.set("backup", output::backup_json(name, manifest));

@@ -232,6 +232,9 @@ impl<'r> Scanner<'r> {
             .iter()
             .filter(|file| file.is_lost != is_lost)
             .map(|file| {
+                if is_lost {
+                    tracing::error!(%shard, file = %file.id, "no node has a copy of a user file");
+                }
                 let command = command::Command::ChangeMedia(ChangeMedia {
                     user: file.owner.clone(),
                     by_device: 0,
@@ -241,10 +244,7 @@ impl<'r> Scanner<'r> {
                 self.router.propose(shard, command, LEADER_TIMEOUT)
             });
         // The next scan repeats any proposal that fails.
-        let count = join_all(proposals).await.len();
-        if is_lost && count > 0 {
-            tracing::error!(%shard, count, "user files are lost, because no node has a copy");
-        }
+        join_all(proposals).await;
     }
 }
 

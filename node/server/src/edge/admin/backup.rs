@@ -31,7 +31,7 @@ use roost_proto::v1::{Code, Error};
 use super::STATUS_TIMEOUT;
 
 /// Timeout for a shard to complete one step of a snapshot. Long enough for an election.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of shards that are in the same step at a time.
 const SHARD_CONCURRENCY: usize = 256;
@@ -45,7 +45,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of attempts per chunk.
 const CHUNK_ATTEMPTS_MAX: usize = 3;
 
-type Chunks = BoxStream<'static, Result<Bytes, Error>>;
+pub(super) type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 
 /// Takes a backup snapshot of all user shards.
 pub(super) async fn take_snapshot(router: Arc<Router>) -> Result<BackupSnapshot, Error> {
@@ -204,11 +204,12 @@ pub(super) async fn upload(
     }
 }
 
-/// Streams a shard's snapshot or a file.
+/// Streams a shard's snapshot, a list of files, or a file.
 pub(super) async fn stream_part(services: &ServiceHandle, part: Part) -> Result<Chunks, Error> {
     let router = Arc::clone(&services.sessions()?.router);
     match (part, services.media()) {
         (Part::Shard(shard), _) => stream_shard(router, &shard),
+        (Part::Files(files), _) => Ok(super::files::stream_list(router, files)),
         (Part::File(file), Some(media)) => stream_file(router, Arc::clone(media), &file).await,
         (Part::File(_), None) => Err(unavailable("the node is starting")),
     }

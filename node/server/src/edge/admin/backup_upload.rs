@@ -125,7 +125,7 @@ fn to_error(error: &anyhow::Error) -> Error {
         },
         None => client_errors::permanent(
             Code::Internal,
-            &format!("{error:#}; check the bucket and the AWS variables of the node"),
+            &format!("{error:#}; check that the node can reach the bucket, and may write to it"),
         ),
     }
 }

@@ -1,11 +1,10 @@
 //! The admin API: a gRPC service authenticated with the admin token.
 
 mod account_list_and_export;
-mod audit_writer;
-mod auditor;
 mod authorization;
 mod backup;
 pub(crate) mod backup_upload;
+mod files;
 mod nodes;
 mod recovery;
 mod status;
@@ -22,20 +21,22 @@ use roost_base::ids::{ShardId, UserId, validate_device_name};
 use roost_base::logging::Throttle;
 use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::router::{Router, client_errors};
+use roost_messaging::audit::Auditor;
 use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::webhooks::validate_url;
 use roost_proto::admin::admin_server::Admin;
+use roost_proto::admin::read_backup_request::Part;
 use roost_proto::admin::{
     Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BackupSnapshot, BeginBackupRequest,
     ChangeServiceRequest, ChangeServiceResponse, ExportAccountRequest, ExportedRow,
     FinishBackupRequest, FinishBackupResponse, FinishUpgradeRequest, FinishUpgradeResponse,
     KeepBackupRequest, KeepBackupResponse, ListAccountsRequest, PauseMovesRequest,
-    PauseMovesResponse, ReadBackupRequest, RecoverShardRequest, RecoverShardResponse,
-    RemoveAccountRequest, RemoveAccountResponse, RemoveDeviceRequest, RemoveDeviceResponse,
-    RotateTokenRequest, RotateTokenResponse, SetNodeStateRequest, SetNodeStateResponse,
-    SetShardTargetRequest, SetShardTargetResponse, StatusRequest, StatusResponse,
-    SuspendAccountRequest, SuspendAccountResponse, UnlockAccountRequest, UnlockAccountResponse,
-    UploadShardRequest, UploadShardResponse,
+    PauseMovesResponse, ReadBackupRequest, RecoverFileRequest, RecoverFileResponse,
+    RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest, RemoveAccountResponse,
+    RemoveDeviceRequest, RemoveDeviceResponse, RotateTokenRequest, RotateTokenResponse,
+    SetNodeStateRequest, SetNodeStateResponse, SetShardTargetRequest, SetShardTargetResponse,
+    StatusRequest, StatusResponse, SuspendAccountRequest, SuspendAccountResponse,
+    UnlockAccountRequest, UnlockAccountResponse, UploadShardRequest, UploadShardResponse,
 };
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{self, Outcome, command, outcome};
@@ -44,7 +45,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-pub(crate) use self::auditor::Auditor;
 use super::to_status;
 
 /// Timeout for a shard to respond to an operator's request. The client waits slightly longer, so
@@ -488,6 +488,9 @@ impl Admin for AdminService {
         let (request, permit) = self.authorize_stream(request).await?;
         let part = request.part;
         let part = part.ok_or_else(|| invalid_argument("the request does not name a part"))?;
+        if matches!(part, Part::Files(files) if files.only_lost) {
+            self.audit(Action::ListLostFiles, None, "").await?;
+        }
         let chunks = backup::stream_part(&self.services, part)
             .await
             .map_err(|error| to_status(&error))?
@@ -506,6 +509,14 @@ impl Admin for AdminService {
         let record = command::Command::RecordBackup(storage::RecordBackup { backup_ms });
         self.change_cluster(record).await?;
         Ok(Response::new(FinishBackupResponse {}))
+    }
+
+    async fn recover_file(
+        &self,
+        request: Request<RecoverFileRequest>,
+    ) -> Result<Response<RecoverFileResponse>, Status> {
+        self.write_lost_file(self.authorize(request).await?).await?;
+        Ok(Response::new(RecoverFileResponse {}))
     }
 }
 

@@ -151,7 +151,7 @@ pub(super) async fn put_group(
         true => Vec::new(),
         false => {
             accounts
-                .manage_group(&caller.identity, &group, edit)
+                .manage_group(&caller.auditor, &caller.identity, &group, edit)
                 .await?
         }
     };
@@ -309,7 +309,7 @@ async fn moderate(caller: &Caller, id: &str, action: Action) -> EmptyResult {
     let group = AppGroup::from_app_id(id)?;
     caller
         .accounts()
-        .moderate(&caller.identity, &group, action)
+        .moderate(&caller.auditor, &caller.identity, &group, action)
         .await?;
     Ok(NoContent)
 }

@@ -18,13 +18,13 @@ use axum::http::header;
 use axum::routing::{any, get};
 use axum::{Router, middleware};
 use roost_cluster::router::client_errors;
+use roost_messaging::audit::Auditor;
 use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::v1::Code;
 use utoipa_axum::router::UtoipaMethodRouter;
 use utoipa_axum::routes;
 
 use self::request::Admission;
-use super::admin::Auditor;
 use super::http_auth_and_errors::HttpError;
 
 const BASE_PATH: &str = "/api/v1";

@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, NoContent, Response};
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_messaging::accounts::{Accounts, Identity};
+use roost_messaging::audit::Auditor;
 use roost_messaging::media::Media;
 use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::Sessions;
@@ -22,7 +23,6 @@ use serde_json::{Map, Value, json};
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::{Object, ObjectBuilder, Type};
 
-use crate::edge::admin::Auditor;
 use crate::edge::http_auth_and_errors::{self, HttpError};
 
 /// Maximum size of an HTTP API request body. Larger requests fail with `TOO_LARGE`.

@@ -1,5 +1,5 @@
-//! The `/users` endpoints. Suspensions, sign-outs and erasures are recorded in the audit log, so
-//! that `roost restore --replay` can reapply them.
+//! The `/users` endpoints. Moderation, suspensions, sign-outs and erasures are recorded in the
+//! audit log, so that `roost restore --replay` can reapply them.
 
 use axum::response::NoContent;
 use roost_base::app_id_mapping::{self, address};
@@ -89,7 +89,11 @@ pub(super) async fn put_user(
         removes_avatar,
     } = change;
     let changes_profile = removes_avatar || !name.is_empty();
-    let put = || caller.accounts().put_app_user(&user, &name, removes_avatar);
+    let put = || {
+        caller
+            .accounts()
+            .put_app_user(&caller.auditor, &user, &name, removes_avatar)
+    };
     // Suspending a mistyped id must not create an account and look like a success.
     if suspended.is_none() || changes_profile {
         put().await?;
@@ -100,7 +104,9 @@ pub(super) async fn put_user(
         } else {
             Action::Resume
         };
-        let change = caller.accounts().suspend_app_user(&user, suspended);
+        let change = caller
+            .accounts()
+            .suspend_app_user(&caller.auditor, &user, suspended);
         caller
             .auditor
             .with_audit(action, user.id(), "", change)
@@ -118,7 +124,7 @@ pub(super) async fn put_user(
     params(("id" = String, Path)), responses((status = 204, description = "Done.")))]
 pub(super) async fn erase_user(caller: Caller, Path(id): Path<String>) -> EmptyResult {
     let user = AppUser::from_app_id(&id)?;
-    let erase = caller.accounts().erase_app_user(&user);
+    let erase = caller.accounts().erase_app_user(&caller.auditor, &user);
     caller
         .auditor
         .with_audit(Action::RemoveAccount, user.id(), "", erase)
@@ -184,7 +190,9 @@ pub(super) async fn sign_out_device(
     let user = AppUser::from_app_id(&id)?;
     let devices = caller.accounts().app_user(&user).await?.devices;
     if let Some(device) = devices.iter().find(|device| device.device == number) {
-        let sign_out = caller.accounts().sign_out_app_user(&user, Some(number));
+        let sign_out = caller
+            .accounts()
+            .sign_out_app_user(&caller.auditor, &user, Some(number));
         caller
             .auditor
             .with_audit(Action::RemoveDevice, user.id(), &device.name, sign_out)
@@ -198,7 +206,9 @@ pub(super) async fn sign_out_device(
     params(("id" = String, Path)), responses((status = 204, description = "Done.")))]
 pub(super) async fn sign_out_all_devices(caller: Caller, Path(id): Path<String>) -> EmptyResult {
     let user = AppUser::from_app_id(&id)?;
-    let sign_out = caller.accounts().sign_out_app_user(&user, None);
+    let sign_out = caller
+        .accounts()
+        .sign_out_app_user(&caller.auditor, &user, None);
     caller
         .auditor
         .with_audit(Action::RemoveAllDevices, user.id(), "", sign_out)
@@ -250,7 +260,10 @@ pub(super) async fn allow_pair(
 ) -> EmptyResult {
     let user = AppUser::from_app_id(&id)?;
     let peer = AppUser::from_address(&peer)?;
-    caller.accounts().allow_pair(&user, &peer).await?;
+    caller
+        .accounts()
+        .allow_pair(&caller.auditor, &user, &peer)
+        .await?;
     Ok(NoContent)
 }
 
@@ -264,7 +277,10 @@ pub(super) async fn forbid_pair(
 ) -> EmptyResult {
     let user = AppUser::from_app_id(&id)?;
     let peer = AppUser::from_address(&peer)?;
-    caller.accounts().forbid_pair(&user, &peer).await?;
+    caller
+        .accounts()
+        .forbid_pair(&caller.auditor, &user, &peer)
+        .await?;
     // Report a mistyped id, which would otherwise leave the intended pair allowed.
     caller.accounts().app_user(&user).await?;
     Ok(NoContent)
@@ -282,7 +298,9 @@ pub(super) async fn delete_direct_message(
     let user = AppUser::from_app_id(&id)?;
     let author = app_id_mapping::parse(&author).map_err(invalid)?;
     let accounts = caller.accounts();
-    accounts.delete_direct_message(&user, &author, seq).await?;
+    accounts
+        .delete_direct_message(&caller.auditor, &user, &author, seq)
+        .await?;
     Ok(NoContent)
 }
 

@@ -13,17 +13,16 @@ use roost_cluster::raft::{Import, View};
 use roost_cluster::replica::reader;
 use roost_messaging::media::Bucket;
 use roost_proto::peer::{RestoreShard, RestoredShard};
-use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
-    self, BootstrapPlan, ChangeMedia, FileStatus, FileTotals, Limits, ManifestFile, outcome,
+    self, BootstrapPlan, FileStatus, FileTotals, Limits, ManifestFile, outcome,
 };
 use roost_state::shard::{Leap, Machine as _, SKIPPED_MAX, Txn, UserShard};
 use roost_state::storage::Batch;
 
 use super::Target;
 use crate::backup::{
-    FILE_CONCURRENCY, ShardObjects, audit_log_replay, count_file, none_if_corrupt,
+    FILE_CONCURRENCY, ShardObjects, audit_log_replay, count_file, none_if_corrupt, restore_commands,
 };
 
 /// The state of a restored shard, before any node has opened it.
@@ -94,13 +93,13 @@ pub(super) async fn restore_shard(
         fills_bucket: rank == 0,
     };
     let files = writer.restore_all(request.allows_missing_files).await?;
-    for file in files.iter().filter(|it| it.status() != FileStatus::Stored) {
-        state.apply(Command::ChangeMedia(ChangeMedia {
-            user: file.owner.clone(),
-            by_device: 0,
-            id: file.id.clone(),
-            step: Some(Step::Delete(true)),
-        }))?;
+    // A late upload has passed the quota once, perhaps thanks to a deletion that is now undone.
+    let without_quota = state.limits.map(|limits| Limits {
+        media_bytes_max: u64::MAX,
+        ..limits
+    });
+    for command in files.iter().flat_map(restore_commands) {
+        state.apply(command, without_quota)?;
     }
     let start = Position {
         cluster: plan.cluster_id.clone(),
@@ -139,7 +138,7 @@ impl State {
         let lines = lines.iter().map(|line| serde_json::from_str(line));
         let mut lines: Vec<AuditRecord> = lines.collect::<Result<_, _>>()?;
         let shard = reader(&self.view);
-        let apply = |command| self.apply(command);
+        let apply = |command| self.apply(command, self.limits);
         let verdicts = audit_log_replay::run(&mut lines, &shard, &self.machine.secret, apply)?;
         // Copy the replayed lines to the new audit log, because the new cluster may be lost before
         // its first backup and the old logs may be gone by then. Lines that block a user are
@@ -155,7 +154,7 @@ impl State {
     }
 
     /// Applies a command with the backup's timestamp. Returns false if it is rejected.
-    fn apply(&self, command: Command) -> Result<bool> {
+    fn apply(&self, command: Command, limits: Option<Limits>) -> Result<bool> {
         let totals = reader(&self.view).applied()?;
         let batch = storage::Batch {
             time_ms: totals.time_ms,
@@ -163,7 +162,7 @@ impl State {
             clock_step_ms: 0,
             feature_level: totals.feature_level,
             shards: self.machine.shards,
-            limits: self.limits,
+            limits,
             commands: vec![storage::Command {
                 command: Some(command),
             }],
@@ -216,16 +215,22 @@ impl Files<'_> {
         if file.is_in_bucket {
             let bucket = self.bucket.as_ref().context(NO_BUCKET)?;
             let mut writer = (self.fills_bucket).then(|| bucket.write(id, Default::default()));
-            while let Some(block) = blocks.next().await? {
-                self.target.throttle.wait(block.len()).await;
-                if let Some(writer) = &mut writer {
-                    writer.put(block).await.context(BUCKET_ERROR)?;
+            let copy = async {
+                while let Some(block) = blocks.next().await? {
+                    self.target.throttle.wait(block.len()).await;
+                    if let Some(writer) = &mut writer {
+                        writer.put(block).await.context(BUCKET_ERROR)?;
+                    }
                 }
+                anyhow::Ok(())
+            };
+            let result = copy.await;
+            match (writer, &result) {
+                (Some(writer), Ok(())) => writer.finish().await.context(BUCKET_ERROR)?,
+                (Some(writer), Err(_)) => writer.abort().await.context(BUCKET_ERROR)?,
+                (None, _) => {}
             }
-            if let Some(writer) = writer {
-                writer.finish().await.context(BUCKET_ERROR)?;
-            }
-            return Ok(());
+            return result;
         }
         let mut offset = 0;
         while let Some(block) = blocks.next().await? {

@@ -78,7 +78,8 @@ enum Node {
 }
 
 /// Restores a backup and replays later changes: to the waiting nodes if `cluster.restore` is set,
-/// and otherwise into the configured data directory. Updates the backup's file totals.
+/// and otherwise into the configured data directory. Updates the backup's file totals. `notify` is
+/// called with what the operator must know if the restore is never completed.
 ///
 /// # Errors
 /// Fails if a target is not empty or not reachable, if the backup is corrupt or incompatible, or on
@@ -88,6 +89,7 @@ pub async fn restore(
     backup: &mut Backup<'_>,
     replay: &mut Replay,
     options: &RestoreOptions,
+    notify: &dyn Fn(&str),
 ) -> Result<RestoreSummary> {
     let nodes = if config.cluster.restore {
         let tls = ClusterTls::issue(&config.cluster.tokens, NodeId::from_random(rand::random()))?;
@@ -102,7 +104,7 @@ pub async fn restore(
         check_before_writing(config, backup, options).await?;
         vec![Node::Local(Target::offline(config)?)]
     };
-    let result = run(config, &nodes, backup, replay, options).await;
+    let result = run(config, &nodes, backup, replay, options, notify).await;
     result.context("the restore is incomplete; fix the cause and run the command again")
 }
 
@@ -167,6 +169,7 @@ async fn run(
     backup: &mut Backup<'_>,
     replay: &mut Replay,
     options: &RestoreOptions,
+    notify: &dyn Fn(&str),
 ) -> Result<RestoreSummary> {
     let progress = &backup.repository.progress;
     progress.start("waiting for the nodes", None);
@@ -182,11 +185,11 @@ async fn run(
         });
     }
     let plan = choose_plan(config, &backup.manifest, &states, digest)?;
+    begin(nodes, &plan, notify).await?;
     let copies = nodes.len().min(plan.replication_factor as usize) as u64;
     progress.start("restoring", Some(copies * backup.bytes()));
     let ids = states.iter().filter_map(|state| state.node.as_ref());
     let restores = nodes.iter().zip(ids).map(async |(node, record)| {
-        node.call(Some(Step::Begin(plan.clone()))).await?;
         let mut results = Vec::new();
         for (shard, request) in (0..).zip(&requests) {
             if import::replicas(&plan, shard)?
@@ -266,6 +269,9 @@ fn shard_requests(
 fn digest(requests: &[RestoreShard]) -> Bytes {
     let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
     for request in requests {
+        // Credentials may be renewed between two runs.
+        let mut request = request.clone();
+        request.location.get_or_insert_default().variables.clear();
         digest.update(&request.encode_length_delimited_to_vec());
     }
     Bytes::copy_from_slice(digest.finish().as_ref())
@@ -335,6 +341,29 @@ fn choose_plan(
             ..plan
         },
     })
+}
+
+/// Has all nodes discard any other restore, and then has the first one do so in `media.bucket`,
+/// which none of them is writing to by then.
+async fn begin(nodes: &[Node], plan: &BootstrapPlan, notify: &dyn Fn(&str)) -> Result<()> {
+    let id = &plan.cluster_id;
+    try_join_all(
+        nodes
+            .iter()
+            .map(|node| node.call(Some(Step::Begin(plan.clone())))),
+    )
+    .await?;
+    if let Some((node, record)) = nodes.first().zip(plan.nodes.first())
+        && !record.bucket.is_empty()
+    {
+        node.call(Some(Step::ClaimBucket(id.clone()))).await?;
+        notify(&format!(
+            "restoring as cluster {id}. If this does not finish, the next restore reuses or \
+             deletes its user files; without one, run `roost bucket delete {} --cluster {id}`",
+            record.bucket
+        ));
+    }
+    Ok(())
 }
 
 /// Has the first node create the cluster, and waits until all nodes have joined it.

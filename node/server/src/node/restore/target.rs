@@ -12,13 +12,14 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use prost::Message;
 use roost_base::audit_log::AuditLog;
-use roost_base::auth::AdminToken;
+use roost_base::auth::{AdminToken, ClusterSecret};
 use roost_base::config::Config;
 use roost_base::ids::ReplicaId;
 use roost_base::rate_limiters::ByteThrottle;
 use roost_base::versions;
 use roost_cluster::blobs::Blobs;
 use roost_cluster::raft::Import;
+use roost_messaging::media::{Bucket, RestoreClaim};
 use roost_proto::peer::restore_request::Step;
 use roost_proto::peer::{RestoreResponse, RestoreShard, RestoredShard};
 use roost_proto::storage::{BootstrapPlan, NodeRecord};
@@ -36,6 +37,10 @@ const DIRECTORY: &str = "restoring";
 const PLAN_FILE: &str = "plan";
 /// Exists once this node may create the cluster.
 const FINISH_FILE: &str = "finish";
+/// Exists while this node holds the restore's [`RestoreClaim`].
+const CLAIM_FILE: &str = "claim";
+
+const BUCKET_ERROR: &str = "failed to use media.bucket";
 
 /// Maximum number of files that the store keeps open outside a node.
 const OPEN_FILES_MAX: usize = 512;
@@ -186,7 +191,10 @@ impl Target {
             shard: None,
         };
         if response.has_cluster {
-            let is_write = matches!(step, Some(Step::Begin(_) | Step::Shard(_)));
+            let is_write = matches!(
+                step,
+                Some(Step::Begin(_) | Step::ClaimBucket(_) | Step::Shard(_))
+            );
             ensure!(!is_write, "the node has joined a cluster");
             return Ok(response);
         }
@@ -204,13 +212,41 @@ impl Target {
                 self.discard_unless(&plan.cluster_id)?;
                 self.write(PLAN_FILE, &plan)?;
             }
+            Some(Step::ClaimBucket(cluster_id)) => {
+                if let Some(claim) = self.checked_claim(&cluster_id).await? {
+                    claim.acquire().await.context(BUCKET_ERROR)?;
+                    self.write(CLAIM_FILE, &())?;
+                }
+            }
             Some(Step::Shard(request)) => response.shard = Some(self.restore_shard(request).await?),
             Some(Step::Finish(cluster_id)) => {
                 self.prepare_to_join(&self.plan(&cluster_id)?)?;
+                if let Some(claim) = self.checked_claim(&cluster_id).await? {
+                    remove_if_exists(&self.path(CLAIM_FILE))?;
+                    File::open(self.path(""))?.sync_all()?;
+                    claim.release().await.context(BUCKET_ERROR)?;
+                }
                 self.write(FINISH_FILE, &())?;
             }
         }
         Ok(response)
+    }
+
+    /// Returns the restore's claim on `media.bucket`, unless there is no bucket or the cluster may
+    /// already exist. Fails if the claim has been lost.
+    async fn checked_claim(&self, cluster_id: &str) -> Result<Option<RestoreClaim>> {
+        let secret = ClusterSecret::new(&self.plan(cluster_id)?.secret);
+        let bucket = Bucket::open(&self.config.media).context(BUCKET_ERROR)?;
+        let Some(bucket) = bucket.filter(|_| !self.path(FINISH_FILE).exists()) else {
+            return Ok(None);
+        };
+        let claim = RestoreClaim::new(bucket, &secret, cluster_id);
+        ensure!(
+            !self.path(CLAIM_FILE).exists() || claim.check().await.context(BUCKET_ERROR)?,
+            "a later restore into the same media.bucket has deleted this one's files; empty the \
+             nodes' data directories"
+        );
+        Ok(Some(claim))
     }
 
     async fn restore_shard(&self, request: RestoreShard) -> Result<RestoredShard> {
@@ -232,7 +268,7 @@ impl Target {
         plan.context("the node was emptied, or another restore has started")
     }
 
-    /// Deletes everything that was restored for another cluster.
+    /// Deletes everything on this disk that was restored for another cluster.
     fn discard_unless(&self, cluster_id: &str) -> Result<()> {
         let plan = self.read::<BootstrapPlan>(PLAN_FILE)?;
         let Some(plan) = plan.filter(|plan| plan.cluster_id != cluster_id) else {
@@ -242,7 +278,7 @@ impl Target {
         let records = self
             .local_replicas(&plan)
             .map(|(shard, _)| shard_file(shard));
-        for name in records.chain([FINISH_FILE.to_owned()]) {
+        for name in records.chain([FINISH_FILE, CLAIM_FILE].map(str::to_owned)) {
             remove_if_exists(&self.path(&name))?;
         }
         File::open(self.path(""))?.sync_all()?;

@@ -4,10 +4,12 @@
 pub mod authorized_queries;
 mod contacts_and_groups;
 mod export;
+mod files;
 mod queue;
 
 use bytes::Bytes;
 pub use export::{EXPORT_ROWS_MAX, export, export_restrictions};
+pub use files::{describe_file, files};
 pub use queue::{OLDEST_QUEUES_MAX, Slice};
 use roost_base::admission_policy::queue_count;
 use roost_base::ids::{DeviceId, OutboxId, ShardId, UserId, UserRef};

@@ -1,5 +1,8 @@
 //! Records the commands of administrators and service accounts in the audit log.
 
+pub mod moderation;
+mod writer;
+
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -8,27 +11,32 @@ use roost_base::audit_log::{
 };
 use roost_base::ids::UserId;
 use roost_cluster::router::client_errors;
-use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::peer::{
     AccountState, ReadAccount, ReadLogPosition, shard_request, shard_response,
 };
+use roost_proto::storage::command::Command;
 use roost_proto::v1::{Code, Error};
 
-use super::audit_writer::AuditWriter;
-use super::{REQUEST_TIMEOUT, outcome_error};
+use self::writer::AuditWriter;
+use crate::service_handle::ServiceHandle;
+
+/// Timeout for a shard to respond. An operator's client waits slightly longer.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Timeout for writing a line to the audit log. The command fails if it expires.
 const AUDIT_LOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Handle to a node's audit log. Clones share one writer.
 #[derive(Clone)]
-pub(crate) struct Auditor {
+pub struct Auditor {
     services: Arc<ServiceHandle>,
     log: AuditWriter,
 }
 
 impl Auditor {
-    pub(crate) fn start(services: Arc<ServiceHandle>) -> Self {
+    /// Starts the writer.
+    #[must_use]
+    pub fn start(services: Arc<ServiceHandle>) -> Self {
         Self {
             log: AuditWriter::start(AuditLog::new(&services.context.config.data_dir)),
             services,
@@ -36,7 +44,10 @@ impl Auditor {
     }
 
     /// Writes a command to the audit log. If this fails, the caller must not execute the command.
-    pub(crate) async fn audit(
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the log cannot be written.
+    pub async fn audit(
         &self,
         command: Action,
         user: Option<&UserId>,
@@ -52,7 +63,10 @@ impl Auditor {
 
     /// Executes an account change, writing one audit log line before it (the request) and one after
     /// it (the outcome). Reports success only if both lines are written.
-    pub(crate) async fn with_audit<T>(
+    ///
+    /// # Errors
+    /// The error of `change`, or `UNAVAILABLE` if the log cannot be written.
+    pub async fn with_audit<T>(
         &self,
         command: Action,
         user: &UserId,
@@ -68,7 +82,35 @@ impl Auditor {
             device,
             ..self.record(command, Some(user), name)
         };
-        self.write_request(request).await?;
+        self.execute(request, user, change).await
+    }
+
+    /// Proposes a command of an app's backend for `subject`, and logs it as
+    /// [`with_audit`](Self::with_audit) does if it is [moderation](moderation::of).
+    pub(crate) async fn with_moderation_audit<F: Future<Output = Result<(), Error>>>(
+        &self,
+        subject: &UserId,
+        command: Command,
+        propose: impl FnOnce(Command) -> F,
+    ) -> Result<(), Error> {
+        let Some((kind, replay)) = moderation::of(&command) else {
+            return propose(command).await;
+        };
+        let request = AuditRecord {
+            change: moderation::seal(&self.services.context.placement().secret, replay),
+            ..self.record(Action::Moderate, Some(subject), kind)
+        };
+        self.execute(request, subject, propose(command)).await
+    }
+
+    async fn execute<T>(
+        &self,
+        request: AuditRecord,
+        user: &UserId,
+        change: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let command = request.command;
+        self.write_request(request.clone()).await?;
         let result = change.await;
         let (outcome, revoked_tokens) = match &result {
             Ok(_) => (
@@ -82,10 +124,10 @@ impl Auditor {
             Err(_) => return result,
         };
         let line = AuditRecord {
-            device,
+            time: self.time(),
             outcome: Some(outcome),
             revoked_tokens,
-            ..self.record(command, Some(user), name)
+            ..request
         };
         let write_result = self.write_line(line).await;
         let value = result?;
@@ -106,7 +148,7 @@ impl Auditor {
                 term: position.term,
                 index: position.index,
             }),
-            Ok(_) => Err(outcome_error(None)),
+            Ok(_) => Err(unexpected_response()),
             Err(error) => Err(client_errors::from_router(&error)),
         }
     }
@@ -128,7 +170,11 @@ impl Auditor {
         }))
     }
 
-    pub(super) async fn account(&self, user: &UserId) -> Result<AccountState, Error> {
+    /// Reads an account's devices and status.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if its shard does not respond.
+    pub async fn account(&self, user: &UserId) -> Result<AccountState, Error> {
         let router = &self.services.sessions()?.router;
         let read = shard_request::Request::ReadAccount(ReadAccount {
             user: user.to_string(),
@@ -138,28 +184,32 @@ impl Auditor {
             .await
         {
             Ok(shard_response::Response::Account(account)) => Ok(account),
-            Ok(_) => Err(outcome_error(None)),
+            Ok(_) => Err(unexpected_response()),
             Err(error) => Err(client_errors::from_router(&error)),
         }
     }
 
     /// Returns the line for a request.
     fn record(&self, command: Action, user: Option<&UserId>, name: &str) -> AuditRecord {
-        let context = &self.services.context;
-        let secret = &context.placement().secret;
-        let time = UNIX_EPOCH + Duration::from_millis((context.wall_clock)());
+        let secret = &self.services.context.placement().secret;
         AuditRecord {
-            time: humantime::format_rfc3339_millis(time).to_string(),
+            time: self.time(),
             command,
             account: user.map_or_else(String::new, |user| {
                 audit_log::audit_id(secret, user.as_str())
             }),
             name: name.to_owned(),
             device: None,
+            change: String::new(),
             outcome: None,
             revoked_tokens: None,
             replayed_at: None,
         }
+    }
+
+    fn time(&self) -> String {
+        let time = UNIX_EPOCH + Duration::from_millis((self.services.context.wall_clock)());
+        humantime::format_rfc3339_millis(time).to_string()
     }
 
     /// Appends a line to the audit log. Returns an error message if the line is not on disk within
@@ -174,6 +224,10 @@ impl Auditor {
         tracing::error!(reason, ?command, "failed to write admin.log");
         Err(reason)
     }
+}
+
+fn unexpected_response() -> Error {
+    client_errors::permanent(Code::Internal, "a node sent an unexpected response")
 }
 
 fn audit_log_error(consequence: &str, reason: &str) -> Error {
