@@ -71,6 +71,17 @@ impl Writer {
         Ok(())
     }
 
+    /// Aborts the upload. Unlike dropping it, this also works in a process that is about to exit.
+    ///
+    /// # Errors
+    /// Fails if the bucket does not delete the parts.
+    pub async fn abort(mut self) -> Result<(), Error> {
+        match self.upload.take() {
+            Some(mut upload) => upload.abort().await,
+            None => Ok(()),
+        }
+    }
+
     fn take_buffer(&mut self) -> PutPayload {
         std::mem::take(&mut self.buffer).freeze()
     }
