@@ -1,8 +1,10 @@
 //! Purges deleted rows from all files within the deadline stated in contract C5, and sooner when
 //! their disk space is needed (C12).
 
+use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use roost_base::metrics;
 use roost_cluster::context::NodeContext;
@@ -22,6 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SHORTAGE_INTERVAL: Duration = Duration::from_secs(10);
 /// Share of the disk that deleted rows must take for an early purge to be worth its cost.
 const EARLY_PURGE_DISK_FRACTION: u64 = 200;
+/// Name of the empty file, next to the store, whose modification time is that of the last purge.
+const MARKER_FILE: &str = "last-purge";
+/// Time from startup until an overdue purge, in which the replicas catch up.
+const OVERDUE_DELAY: Duration = Duration::from_secs(30);
 
 /// Frees the space of old copies as soon as they are deleted. It does not wait for a purge, which
 /// can take minutes. Runs until the node stops.
@@ -42,10 +48,9 @@ pub(super) async fn run(replicas: Arc<Replicas>) {
     let context = &replicas.context;
     let deadline = Duration::from_millis(context.config.storage.purge_deadline_ms);
     let period = deadline / PURGES_PER_DEADLINE;
-    // Delay the first purge. If a file is corrupt, it is better for a replica to hit the
-    // corruption, because only that replica is then replaced. If a compaction hits it, RocksDB
-    // rejects all further writes and the whole node must exit.
-    let mut interval = interval_at(Instant::now() + period / 2, period);
+    let marker = context.config.data_dir.join(MARKER_FILE);
+    let delay = first_purge_delay(period, time_since_purge(&marker));
+    let mut interval = interval_at(Instant::now() + delay, period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut purged_up_to = Instant::now();
     loop {
@@ -60,12 +65,41 @@ pub(super) async fn run(replicas: Arc<Replicas>) {
                 sleep(SHORTAGE_INTERVAL.min(period / 2)).await;
             }
             metrics::PURGE_LATENCY.handle().record(started_at.elapsed());
+            record_purge(marker.clone()).await;
             started_at
         };
         purged_up_to = tokio::select! {
             started_at = next_purge => started_at,
             never = report_age(purged_up_to, deadline) => match never {},
         };
+    }
+}
+
+/// Returns the time from startup until the first purge.
+///
+/// If a file is corrupt, it is better for a replica to hit the corruption, because only that
+/// replica is then replaced. If a compaction hits it, RocksDB rejects all further writes and the
+/// whole node must exit. The purge therefore waits, but only briefly if it is overdue: a node that
+/// keeps restarting would otherwise never purge.
+fn first_purge_delay(period: Duration, time_since_purge: Duration) -> Duration {
+    let remaining = period.saturating_sub(time_since_purge);
+    remaining.max(OVERDUE_DELAY).min(period / 2)
+}
+
+/// Returns the age of the marker, or creates it on a new node. A marker from the future or one that
+/// cannot be read counts as overdue.
+fn time_since_purge(marker: &Path) -> Duration {
+    // Fails if the marker exists.
+    drop(File::create_new(marker));
+    let modified = marker.metadata().and_then(|metadata| metadata.modified());
+    let age = modified.ok().and_then(|modified| modified.elapsed().ok());
+    age.unwrap_or(Duration::MAX)
+}
+
+async fn record_purge(marker: PathBuf) {
+    let touch = spawn_blocking(move || File::create(marker)?.set_modified(SystemTime::now()));
+    if let Ok(Err(error)) = touch.await {
+        tracing::warn!(%error, "failed to record the time of a purge");
     }
 }
 
@@ -127,5 +161,24 @@ async fn report_age(purged_up_to: Instant, deadline: Duration) -> std::convert::
         let ratio = purged_up_to.elapsed().div_duration_f64(deadline);
         metrics::PURGE_AGE_RATIO.handle().set(ratio);
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restarts_and_wrong_clocks_do_not_postpone_a_purge() -> anyhow::Result<()> {
+        const PERIOD: Duration = Duration::from_secs(1_200);
+        let directory = tempfile::tempdir()?;
+        let marker = directory.path().join(MARKER_FILE);
+        let delay = || first_purge_delay(PERIOD, time_since_purge(&marker));
+        assert_eq!(delay(), PERIOD / 2, "a new node");
+        for purged_at in [SystemTime::now() - PERIOD, SystemTime::now() + PERIOD] {
+            File::create(&marker)?.set_modified(purged_at)?;
+            assert_eq!([delay(), delay()], [OVERDUE_DELAY; 2]);
+        }
+        Ok(())
     }
 }
