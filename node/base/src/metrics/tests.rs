@@ -61,6 +61,7 @@ const UNITS: &[&str] = &[
     "producers",
     "ready",
     "relays",
+    "resignations",
     "role",
 ];
 
