@@ -5,6 +5,7 @@
 //! active feature level.
 
 mod auto_upgrade_delay;
+mod bounced_transfers;
 pub mod disk_loss_impact;
 pub mod join_requests;
 mod progress;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auto_upgrade_delay::Uptime;
+use bounced_transfers::BouncedTransfers;
 use rebalance::Rebalancer;
 use roost_base::failure_detector::{CLOCK_OFFSET_MAX_MS, HealthTracker};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
@@ -66,6 +68,7 @@ pub struct Controller {
     health_tracker: HealthTracker,
     /// Time of each shard's last failed leader transfer.
     failed_transfers: BTreeMap<ShardId, Instant>,
+    bounced_transfers: BouncedTransfers,
     uptime: Uptime,
 }
 
@@ -79,6 +82,7 @@ impl Controller {
             plan,
             health_tracker: HealthTracker::default(),
             failed_transfers: BTreeMap::new(),
+            bounced_transfers: BouncedTransfers::default(),
             uptime: Uptime::default(),
         }
     }
@@ -389,6 +393,8 @@ impl Controller {
                 continue;
             }
             let shard = replica.shard();
+            let epoch = self.router.placement().epoch;
+            self.bounced_transfers.record_leadership(shard, epoch);
             let should_step_down = self.should_step_down(&replica);
             // The retry delay does not apply to a leader that must step down: it is rejecting
             // messages, so a transfer would not stall any proposals.
@@ -408,6 +414,8 @@ impl Controller {
                 .await;
             if result.is_err() {
                 self.failed_transfers.insert(shard, Instant::now());
+            } else {
+                self.bounced_transfers.record_transfer(shard, node, epoch);
             }
             tracing::info!(%shard, %node, ok = result.is_ok(), "leader transfer finished");
         }
@@ -429,6 +437,7 @@ impl Controller {
                 self.router.replicas.peer_health.can_lead(node)
             } else {
                 self.health_tracker.has_recovered(node, Instant::now())
+                    && self.bounced_transfers.allows(node)
             }
         };
         let is_eligible = |(id, node): &&(ReplicaId, NodeId)| {

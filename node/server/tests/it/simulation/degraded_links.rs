@@ -75,6 +75,25 @@ async fn shards_serve_while_the_fault_moves_from_node_to_node() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
+async fn node_that_keeps_losing_leadership_gets_it_ever_more_rarely() {
+    const OUTAGES: u64 = 40;
+    let cluster = start().await;
+    let terms_before = terms(&cluster);
+    for _ in 0..OUTAGES {
+        for other in 1..NODES {
+            (cluster.network).partition(cluster.node_id(0), cluster.node_id(other));
+        }
+        sleep(Duration::from_secs(3)).await;
+        cluster.network.heal();
+        sleep(Duration::from_secs(9)).await;
+    }
+    // Without a backoff, each outage would cause two elections.
+    let elections = most_elections(&cluster, terms_before);
+    assert!((2..=OUTAGES / 2).contains(&elections), "{elections}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn uniformly_narrow_links_cause_no_elections() {
     let cluster = start().await;
     degrade(&cluster, ALL, Degradation::Narrow(10_000));
@@ -141,9 +160,15 @@ async fn observe(cluster: &Cluster, nodes: &[usize], duration: Duration) -> (Dur
         longest
     });
     let longest = join_all(waits).await.into_iter().max();
+    let elections = most_elections(cluster, terms_before);
+    (longest.unwrap_or_default(), elections)
+}
+
+/// Returns the highest number of elections in one shard since it had the given term.
+fn most_elections(cluster: &Cluster, terms_before: Vec<u64>) -> u64 {
     let terms = terms(cluster).into_iter().zip(terms_before);
-    let elections = terms.map(|(after, before)| after - before).max();
-    (longest.unwrap_or_default(), elections.unwrap_or_default())
+    let elections = terms.map(|(after, before)| after - before);
+    elections.max().unwrap_or_default()
 }
 
 fn message(shard: ShardId, bytes: usize) -> Command {
