@@ -57,12 +57,12 @@ fn listen_with(
 }
 
 #[cfg(test)]
-#[allow(
-    clippy::disallowed_methods,
-    reason = "connects to the server under test"
-)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "connects to the server under test"
+    )]
 
     use tokio::net::TcpStream;
 

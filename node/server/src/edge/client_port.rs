@@ -73,12 +73,12 @@ pub(crate) async fn serve(
 }
 
 #[cfg(test)]
-#[allow(
-    clippy::disallowed_methods,
-    reason = "connects to the server under test"
-)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "connects to the server under test"
+    )]
 
     use roost_cluster::listener::{
         Connection, ListenerLimits, REQUESTS_MAX, UNAUTHENTICATED_REQUESTS_MAX,

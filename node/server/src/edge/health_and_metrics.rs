@@ -200,12 +200,12 @@ fn probe_response(probe: Result<(), String>) -> (StatusCode, String) {
 }
 
 #[cfg(test)]
-#[allow(
-    clippy::disallowed_methods,
-    reason = "connects to the server under test"
-)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "connects to the server under test"
+    )]
 
     use std::io::{Read as _, Write as _};
     use std::net::TcpStream;
