@@ -18,8 +18,8 @@ const BULK_PATH: &[u8] = &[
 /// Minimum size of a chunk to corrupt. Smaller chunks may contain data other than rows.
 const CHUNK_BYTES_MIN: usize = 1_000;
 /// Number of leading bytes of a connection to search for the first request, which follows the
-/// handshake.
-const HEAD_BYTES_MAX: usize = 8 << 10;
+/// handshake. The request is padded to 10 kB, and only a complete TLS record can be decrypted.
+const HEAD_BYTES_MAX: usize = 32 << 10;
 
 /// The kind of corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
