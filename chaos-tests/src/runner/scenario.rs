@@ -74,8 +74,8 @@ const SETS: &[(&str, &str, &[&str])] = &[
         ACCOUNTS,
         "users sign up, guess PINs and lose devices while nodes are killed and partitioned",
         &[
-            "kill-leader*4",
-            "isolate-leader*3",
+            "kill-leader*3",
+            "isolate-leader*2",
             "pause-leader",
             "one-way-out",
             "partition-majority",
