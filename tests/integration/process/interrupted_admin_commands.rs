@@ -25,13 +25,14 @@ use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const PROTOCOL: &str = include_str!("../../../proto/internal/roost/admin/v1/admin.proto");
 
-/// The calls that are never interrupted. All but the last only read, and that one needs a bucket.
-const EXEMPT_CALLS: [&str; 5] = [
+/// The calls that are never interrupted. The last two need a bucket, and the others only read.
+const EXEMPT_CALLS: [&str; 6] = [
     "ExportAccount",
     "ListAccounts",
     "Status",
     "ReadBackup",
     "UploadShard",
+    "RecoverFile",
 ];
 
 /// The point at which a command is killed.

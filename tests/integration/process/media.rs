@@ -1002,7 +1002,7 @@ async fn operator_commands_account_for_files() -> Result<()> {
     (1..=3).try_for_each(|node| fs::rename(media(node), saved(node)))?;
     expect_output(
         &["status"],
-        "1 user file lost; see RoostFilesLost in the runbook\nhealthy",
+        "1 user file lost; see `roost lost-files` and RoostFilesLost in the runbook\nhealthy",
     )
     .await?;
     fs::rename(saved(1), media(1))?;

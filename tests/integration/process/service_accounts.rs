@@ -420,7 +420,9 @@ async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
     let last = send_numbers(&ann, "bot", 0..120).await?;
     let webhook = Webhook::bind().await?;
     set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
-    for (expected, status) in [(100, "504 Slow"), (25, "200 OK"), (95, "204 No Content")] {
+    // The first call begins with the first page of the queue, so its size varies.
+    webhook.next().await?.respond("504 Slow", "").await;
+    for (expected, status) in [(25, "200 OK"), (95, "204 No Content")] {
         let call = webhook.next().await?;
         ensure!(call.messages.len() == expected, "{}", call.messages.len());
         call.respond(status, "").await;

@@ -481,8 +481,10 @@ impl Bodies {
             needles.extend(parts.map(|part| (part, *index)));
         }
         let mut found_indexes: BTreeSet<u64> = BTreeSet::new();
-        for file in files(dir) {
-            let bytes = fs::read(file).unwrap();
+        // Start over if a background compaction replaces a file in the meantime.
+        let read_all = |_| files(dir).iter().map(|it| fs::read(it).ok()).collect();
+        let contents: Vec<Vec<u8>> = (0..100).find_map(read_all).unwrap();
+        for bytes in contents {
             found_indexes.extend(bytes.windows(16).filter_map(|window| needles.get(window)));
         }
         found_indexes.len()
