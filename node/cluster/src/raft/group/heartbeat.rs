@@ -200,8 +200,7 @@ impl RaftGroup {
             return Some(Vec::new());
         }
         let has_quorum = self.contact.time_since_quorum() < contact_window;
-        // The cores do not respond while they sync.
-        let core_interval = (timing.core_heartbeat_interval()).max(self.log.election_sync_time());
+        let core_interval = timing.core_heartbeat_interval();
         let is_healthy = self
             .contact
             .have_cores_responded(contact_window, core_interval)
