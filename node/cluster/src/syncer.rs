@@ -86,6 +86,18 @@ struct ActiveSync {
     callbacks: Vec<Callback>,
 }
 
+impl Stats {
+    /// Returns the time that timeouts allow for this disk, if they are not longer anyway: four
+    /// typical syncs. A slow disk then does not count as hung, which would not help if all disks
+    /// are slow.
+    #[must_use]
+    pub fn latency_allowance(&self) -> Duration {
+        /// A slower disk is treated as hung, so that it delays a failover by less than 10 s.
+        const TYPICAL_SYNC_MAX: Duration = Duration::from_millis(1_500);
+        self.median_latency.min(TYPICAL_SYNC_MAX) * 4
+    }
+}
+
 impl Queue {
     fn record_latency(&mut self, latency: Duration) {
         self.latencies[self.stats.syncs as usize % LATENCY_SAMPLES] = latency;
@@ -179,7 +191,8 @@ impl Syncer {
     }
 
     /// Returns the start time of the sync in progress, if any. If a sync takes longer than three
-    /// times `raft.election_timeout_ms`, the node must stop its heartbeats.
+    /// times `raft.election_timeout_ms` and than [`Stats::latency_allowance`], the node must stop
+    /// its heartbeats.
     #[must_use]
     pub fn outstanding_since(&self) -> Option<Instant> {
         self.shared.queue.lock().sync_started

@@ -51,6 +51,7 @@ mod sdk_devices;
 mod service_accounts;
 mod settings_reload;
 mod sign_up;
+mod slow_disks;
 mod snapshot_catch_up;
 mod splits;
 mod stalled_logging;

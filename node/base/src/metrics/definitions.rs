@@ -279,8 +279,8 @@ metrics! {
         "Callers waiting for the next fsync. Bounded, because each replica has at most one \
          append and one vote pending."
     Counter SYNC_STALLS = "roost_storage_sync_stalls_total", Count;
-        "Syncs that took longer than three times raft.election_timeout_ms, causing the node to \
-         stop its heartbeats."
+        "Syncs that took longer than three times raft.election_timeout_ms and than four typical \
+         syncs, causing the node to stop its heartbeats."
     Gauge MISSING_FILES = "roost_media_missing_files", Count;
         "User files whose copy is missing on this node. The node fetches them from its peers."
     Gauge LOST_FILES = "roost_media_lost_files", Count;

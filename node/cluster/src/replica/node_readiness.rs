@@ -13,7 +13,8 @@ use crate::raft::Role;
 /// The faults found by this node's last self-check.
 #[derive(Default)]
 pub(super) struct NodeFaults {
-    /// A sync is taking longer than [`Timing::sync_max`](crate::raft::Timing::sync_max).
+    /// A sync is taking longer than [`Timing::sync_max`](crate::raft::Timing::sync_max), and far
+    /// longer than usual.
     pub(super) disk_stalled: watch::Sender<bool>,
     is_partitioned: watch::Sender<bool>,
     partition_detector: Mutex<PartitionDetector>,
@@ -33,8 +34,9 @@ impl Replicas {
     /// shards because its heartbeats stop.
     pub fn check_node(&self) -> bool {
         let sync_started = self.context.syncer.outstanding_since();
-        let is_stalled =
-            sync_started.is_some_and(|started| started.elapsed() > self.timing.sync_max);
+        let allowance = self.context.syncer.stats().latency_allowance();
+        let sync_max = self.timing.sync_max.max(allowance);
+        let is_stalled = sync_started.is_some_and(|started| started.elapsed() > sync_max);
         if set_flag(&self.faults.disk_stalled, is_stalled) && is_stalled {
             tracing::warn!(
                 "disk sync stalled; pausing heartbeats so that other nodes take over this node's \
@@ -87,11 +89,12 @@ impl Replicas {
         self.faults.is_partitioned.subscribe()
     }
 
-    /// Checks that this node is in contact with other nodes, and that every local replica has been
-    /// contacted by a leader since it was opened and has applied nearly all entries that it knows
-    /// about. Replicas that are still moving to this node are ignored. Replicas of shards that have
-    /// lost their majority are also ignored, because the other shards need this node. Every shard
-    /// with a majority still has ready nodes, because its replicas can reach each other.
+    /// Checks that this node's disk responds, that it is in contact with other nodes, and that
+    /// every local replica has been contacted by a leader since it was opened and has applied
+    /// nearly all entries that it knows about. Replicas that are still moving to this node are
+    /// ignored. Replicas of shards that have lost their majority are also ignored, because the
+    /// other shards need this node. Every shard with a majority still has ready nodes, because its
+    /// replicas can reach each other.
     ///
     /// # Errors
     /// Returns a message for the operator that describes what the node is still waiting for.
@@ -99,6 +102,9 @@ impl Replicas {
         let replicas = self.all();
         if replicas.is_empty() {
             return Err("this node is not running any replicas".to_owned());
+        }
+        if *self.faults.disk_stalled.borrow() {
+            return Err("a sync of this node's disk has stalled; check the disk".to_owned());
         }
         if *self.faults.is_partitioned.borrow() {
             let reason = "this node cannot reach a leader or a quorum for any of its shards; \

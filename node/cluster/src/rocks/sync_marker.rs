@@ -1,9 +1,9 @@
 //! The `SYNCED` file, which holds the number of the last successful sync.
 //!
-//! The file is overwritten in place after every sync, but is itself synced only once per second.
-//! The page cache preserves its contents across a process kill. After a power loss, the number may
-//! be too low, but never too high. Two slots are written alternately, so that a torn write leaves
-//! the previous number intact.
+//! The file is overwritten in place after every sync, but is itself synced only once per second, or
+//! less often on a slow disk. The page cache preserves its contents across a process kill. After a
+//! power loss, the number may be too low, but never too high. Two slots are written alternately, so
+//! that a torn write leaves the previous number intact.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,11 +18,13 @@ const FILE_NAME: &str = "SYNCED";
 const SLOT_STRIDE_BYTES: u64 = 4096;
 const SLOT_BYTES: usize = 12;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum interval between syncs of the file on a slow disk.
+const SYNC_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 pub(super) struct SyncMarker {
     file: File,
     number: u64,
-    synced_at: Instant,
+    sync_due_at: Instant,
 }
 
 impl SyncMarker {
@@ -46,7 +48,7 @@ impl SyncMarker {
         Ok(Self {
             file,
             number,
-            synced_at: Instant::now(),
+            sync_due_at: Instant::now() + SYNC_INTERVAL,
         })
     }
 
@@ -65,9 +67,12 @@ impl SyncMarker {
         assert!(number > self.number, "sync numbers must increase");
         self.number = number;
         write_slot(&self.file, number).map_err(io_error)?;
-        if self.synced_at.elapsed() >= SYNC_INTERVAL {
+        let now = Instant::now();
+        if now >= self.sync_due_at {
             self.file.sync_data().map_err(io_error)?;
-            self.synced_at = Instant::now();
+            // Commits wait for this sync, so it may take only a tenth of the time.
+            let interval = (now.elapsed() * 10).clamp(SYNC_INTERVAL, SYNC_INTERVAL_MAX);
+            self.sync_due_at = Instant::now() + interval;
         }
         Ok(())
     }

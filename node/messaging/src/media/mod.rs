@@ -11,6 +11,7 @@ mod bucket;
 mod bucket_client;
 mod bucket_writer;
 mod cleaner;
+mod quorum;
 mod restore_claim;
 mod signed_urls;
 mod tiering;
@@ -23,7 +24,6 @@ use std::time::Duration;
 
 pub use bucket::{Bucket, Usage, open_s3, s3_variables};
 use bytes::Bytes;
-use futures::future::join_all;
 pub use restore_claim::RestoreClaim;
 use roost_base::ids::{NodeId, ShardId, UserId};
 use roost_base::rate_limiters::{ByteThrottle, KeyedSemaphore};
@@ -271,7 +271,7 @@ impl Media {
         let calls = nodes
             .iter()
             .map(|node| self.call(*node, id, Step::Delete(true), BLOCK_TIMEOUT));
-        join_all(calls).await;
+        quorum::gather(calls, |deleted| 2 * deleted.len() > nodes.len()).await;
         if let Some(bucket) = &self.bucket
             && let Err(error) = bucket.delete(id).await
         {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
 use roost_base::ids::{NodeId, UserId, user_hash};
 use roost_cluster::blobs::BLOCK_BYTES;
 use roost_cluster::router::client_errors;
@@ -13,6 +12,7 @@ use roost_proto::peer::{MediaResponse, WriteMedia};
 use roost_proto::storage::change_media;
 use roost_proto::v1::{Code, Error};
 
+use super::quorum::gather;
 use super::{BLOCK_TIMEOUT, DIGEST_BYTES, File, Media, file_not_found};
 use crate::accounts::Identity;
 
@@ -47,14 +47,13 @@ impl Media {
         let stat_calls = nodes
             .iter()
             .map(|node| self.call(*node, file.id, Step::Stat(true), BLOCK_TIMEOUT));
-        let mut stored_sizes: Vec<u64> = join_all(stat_calls)
+        let majority_index = nodes.len() / 2;
+        let mut stored_sizes: Vec<u64> = gather(stat_calls, |stats| stats.len() > majority_index)
             .await
             .into_iter()
-            .flatten()
             .map(|response| response.stored_bytes.min(file.row.size - 1))
             .collect();
         stored_sizes.sort_unstable_by(|a, b| b.cmp(a));
-        let majority_index = nodes.len() / 2;
         stored_sizes
             .get(majority_index)
             .copied()
@@ -103,8 +102,8 @@ impl Media {
     }
 }
 
-/// Writes an upload's bytes to its nodes. A node is excluded after its first failure, and fetches
-/// the file once it is complete.
+/// Writes an upload's bytes to its nodes. A node is excluded once it fails or falls behind, and
+/// fetches the file when it is complete.
 pub struct Writer {
     media: Arc<Media>,
     owner: Identity,
@@ -145,12 +144,8 @@ impl Writer {
             checksum: crc32c::crc32c(&bytes),
             bytes,
         });
-        let responses = self.call_all(step, BLOCK_TIMEOUT).await;
-        self.nodes = responses
-            .into_iter()
-            .filter(|(_, response)| response.stored_bytes >= end)
-            .map(|(node, _)| node)
-            .collect();
+        let responses = self.call_all(step, BLOCK_TIMEOUT, end).await;
+        self.nodes = responses.into_iter().map(|(node, _)| node).collect();
         if !self.file.is_majority(&self.nodes) {
             return Err(no_quorum_error());
         }
@@ -174,15 +169,32 @@ impl Writer {
         file.ok_or_else(file_not_found)
     }
 
-    async fn call_all(&self, step: Step, timeout: Duration) -> Vec<(NodeId, MediaResponse)> {
+    /// Runs a step on the upload's nodes, and returns the responses of those that then have at
+    /// least `bytes`. Does not wait long for a node that a majority can do without.
+    async fn call_all(
+        &self,
+        step: Step,
+        timeout: Duration,
+        bytes: u64,
+    ) -> Vec<(NodeId, MediaResponse)> {
         let calls = self.nodes.iter().map(async |node| {
             let response = self
                 .media
                 .call(*node, self.file.id, step.clone(), timeout)
                 .await;
+            let response = response.filter(|response| response.stored_bytes >= bytes);
             response.map(|response| (*node, response))
         });
-        join_all(calls).await.into_iter().flatten().collect()
+        let has_majority = |responses: &[(NodeId, MediaResponse)]| {
+            let Some((_, latest)) = responses.last() else {
+                return false;
+            };
+            let matching = responses
+                .iter()
+                .filter(|(_, it)| it.digest == latest.digest);
+            self.file.is_majority(matching.map(|(node, _)| node))
+        };
+        gather(calls, has_majority).await
     }
 
     /// Finalizes the upload, after which the file is on a majority of disks and readable.
@@ -198,8 +210,9 @@ impl Writer {
     }
 
     async fn seal(self) -> Result<(), Error> {
+        let size = self.file.row.size;
         let responses = self
-            .call_all(Step::FinishWrite(self.file.row.size), SEAL_TIMEOUT)
+            .call_all(Step::FinishWrite(size), SEAL_TIMEOUT, size)
             .await;
         // The shard may have moved or grown since the upload began.
         let file = self.reload().await?;

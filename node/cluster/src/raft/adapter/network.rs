@@ -117,7 +117,7 @@ impl RaftNetwork<TypeConfig> for ReplicaLink {
         rpc: VoteRequest,
         _: RPCOption,
     ) -> impl Future<Output = Result<VoteResponse, NetError>> + Send {
-        let timeout = self.remote.timing.vote_timeout();
+        let timeout = (self.remote.timing.vote_timeout()).max(self.log.election_sync_time());
         override_next_timeout(timeout);
         async move {
             let response = self.remote.vote(&rpc, timeout).await;

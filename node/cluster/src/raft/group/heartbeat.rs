@@ -200,7 +200,8 @@ impl RaftGroup {
             return Some(Vec::new());
         }
         let has_quorum = self.contact.time_since_quorum() < contact_window;
-        let core_interval = timing.core_heartbeat_interval();
+        // The cores do not respond while they sync.
+        let core_interval = (timing.core_heartbeat_interval()).max(self.log.election_sync_time());
         let is_healthy = self
             .contact
             .have_cores_responded(contact_window, core_interval)

@@ -38,10 +38,6 @@ use super::types::codec::{self, entry_bytes};
 use super::types::{AppendRequest, Entry, LogId, Membership, Payload, Vote};
 use crate::syncer::Syncer;
 
-/// Upper limit on the typical sync time that election timeouts allow for. A slower disk is treated
-/// as hung.
-const TYPICAL_SYNC_MAX: Duration = Duration::from_millis(600);
-
 /// Maximum total size of the entries in one append, in bytes. A single entry may exceed it.
 const APPEND_BYTES_MAX: usize = 1 << 20;
 
@@ -159,7 +155,7 @@ impl LogStore {
     /// its first heartbeat after two syncs, one for its vote and one for its first entry, and each
     /// may queue behind a sync in progress.
     pub(super) fn election_sync_time(&self) -> Duration {
-        self.0.syncer.stats().median_latency.min(TYPICAL_SYNC_MAX) * 4
+        self.0.syncer.stats().latency_allowance()
     }
 
     /// Marks the start of a snapshot install. Must be called before passing a snapshot that ends at
