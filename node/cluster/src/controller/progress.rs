@@ -101,7 +101,8 @@ impl Monitor {
 
     fn record_pending_entries(&mut self, leaders: &[Arc<Replica>]) {
         let entries = leaders.iter().filter_map(|leader| {
-            let entry = pending_entry(leader)?;
+            // If nobody took over, the leader needs a new chance, or it would stay silent forever.
+            let entry = pending_entry(leader).filter(|_| !leader.group().has_resigned())?;
             let known = self.pending.get(&leader.shard());
             let known = known.filter(|known| known.is_same(&entry));
             Some((leader.shard(), known.copied().unwrap_or(entry)))

@@ -32,4 +32,10 @@ impl RaftGroup {
         let election_time = self.timing.commit_timeout() + self.log.election_sync_time() * 2;
         self.contact.resign(election_time);
     }
+
+    /// Whether this replica is still silent after [`RaftGroup::resign`].
+    #[must_use]
+    pub fn has_resigned(&self) -> bool {
+        self.contact.has_resigned()
+    }
 }

@@ -47,6 +47,13 @@ struct ContactState {
     resigned_until: Option<Instant>,
 }
 
+impl ContactState {
+    fn has_resigned(&self) -> bool {
+        self.resigned_until
+            .is_some_and(|until| Instant::now() < until)
+    }
+}
+
 impl LastContact {
     pub(crate) fn new(local_replica: ReplicaId) -> Self {
         let opened_at = Instant::now();
@@ -109,6 +116,10 @@ impl LastContact {
     /// successor.
     pub(crate) fn resign(&self, duration: Duration) {
         self.state.lock().resigned_until = Some(Instant::now() + duration);
+    }
+
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.state.lock().has_resigned()
     }
 
     /// Records a heartbeat that grants this replica a lease.
@@ -245,7 +256,7 @@ impl LastContact {
     /// leader that has [resigned](LastContact::resign).
     pub(crate) fn time_since_quorum(&self) -> Duration {
         let state = self.state.lock();
-        if (state.resigned_until).is_some_and(|until| Instant::now() < until) {
+        if state.has_resigned() {
             return Duration::MAX;
         }
         let age = |id: &u64| {

@@ -93,6 +93,24 @@ async fn node_that_keeps_losing_leadership_gets_it_ever_more_rarely() {
     assert!((2..=OUTAGES / 2).contains(&elections), "{elections}");
 }
 
+/// The other nodes are fast, but cannot elect a leader, because one of them has lost its replicas.
+#[tokio::test(start_paused = true)]
+async fn leader_that_nobody_can_replace_resumes_after_a_stall() {
+    let cluster = start().await;
+    assert!(leaders(&cluster).contains(&Some(0)), "node 0 must lead");
+    degrade(&cluster, &[(0, 1)], Degradation::DropsEntries);
+    cluster.crash(2, 0);
+    cluster.wipe(2);
+    cluster.power_on(2).await;
+    observe(&cluster, &[0], REQUEST_INTERVAL).await;
+    cluster.network.heal();
+    cluster
+        .network
+        .reset(cluster.node_id(0), cluster.node_id(1));
+    let (outage, _) = observe(&cluster, &[0], OUTAGE_MAX).await;
+    assert!(outage < OUTAGE_MAX, "an outage of {outage:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn uniformly_narrow_links_cause_no_elections() {
     let cluster = start().await;
