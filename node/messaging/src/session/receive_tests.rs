@@ -368,7 +368,7 @@ async fn browser_session_closes_without_acks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_that_does_not_ack_is_evicted_only_if_others_need_its_memory() {
+async fn session_that_acks_too_slowly_is_evicted_only_if_others_need_its_memory() {
     const BODY_BYTES: usize = 60_000;
     let peers = Arc::new(MockPeers::new(|_, _| None).with_attachments());
     let mut config = Config::default();
@@ -391,21 +391,23 @@ async fn session_that_does_not_ack_is_evicted_only_if_others_need_its_memory() {
         (receive, pushes)
     };
     let (mut stalled, pushes) = needs_memory().await;
-    let mut large = entries(1..=1);
+    let mut large = entries(1..=2);
     if let Some(push::Push::Entries(page)) = &mut large.push {
-        page.entries[0].envelope.as_mut().unwrap().body = vec![0; BODY_BYTES].into();
+        page.entries[1].envelope.as_mut().unwrap().body = vec![0; BODY_BYTES].into();
     }
     pushes.unbounded_send(large).unwrap();
     assert!(matches!(stalled.next().await, ReceiveEvent::Frame(_)));
     for _ in 0..60 {
         settle(&mut stalled).await;
     }
+    stalled.on_ack(Some(cursor(1))).unwrap();
 
     let (mut waiting, _pushes) = needs_memory().await;
     settle(&mut waiting).await;
     let is_waiting = |it: &ReceiveState| it.window.as_ref().unwrap().memory.is_exhausted();
     assert!(is_waiting(&waiting));
-    assert!(matches!(stalled.next().await, ReceiveEvent::Evicted(_)));
+    let event = tokio::time::timeout(Duration::from_secs(2), stalled.next()).await;
+    assert!(matches!(event, Ok(ReceiveEvent::Evicted(_))));
     drop(stalled);
     settle(&mut waiting).await;
     assert!(!is_waiting(&waiting));

@@ -23,20 +23,26 @@ use super::receive::{ReceiveEvent, ReceiveOptions};
 /// session.
 const BROWSER_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time without an ack after which a session is evicted, if other sessions are waiting for the
-/// memory of its entries. It is enough to receive 64 KiB at 40 kbit/s.
+/// Time for which an entry may stay unacknowledged before its session is evicted, if other sessions
+/// are waiting for memory. It is enough to receive 64 KiB at 40 kbit/s.
 const CONTENDED_ACK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Entries that have been sent to the client but not acknowledged.
 pub(super) struct Window {
     pub(super) options: ReceiveOptions,
     pub(super) sent_seq: u64,
-    unacknowledged: VecDeque<(u64, u64)>,
+    unacknowledged: VecDeque<SentEntry>,
     bytes: u64,
     /// The time when the client last acknowledged an entry. If it had acknowledged everything, the
     /// time when the next entry was sent.
     last_progress: Instant,
     pub(super) memory: Allowance,
+}
+
+struct SentEntry {
+    seq: u64,
+    bytes: u64,
+    sent_at: Instant,
 }
 
 impl Window {
@@ -77,8 +83,9 @@ impl Window {
             if let Some(bytes) = self.memory.next_grant() {
                 stream.grant_memory(bytes);
             }
-            if self.memory.blocks_others() && self.last_progress.elapsed() > CONTENDED_ACK_TIMEOUT {
-                let reason = "the client has not acknowledged any entry for 15 s, and the node \
+            let is_overdue = |entry: &SentEntry| entry.sent_at.elapsed() > CONTENDED_ACK_TIMEOUT;
+            if self.memory.blocks_others() && self.unacknowledged.front().is_some_and(is_overdue) {
+                let reason = "the client has not acknowledged an entry within 15 s, and the node \
                      needs the memory for other clients";
                 return Err(ReceiveEvent::Evicted(slow_consumer(reason)).into());
             }
@@ -130,12 +137,17 @@ impl Window {
 
     pub(super) fn record_sent(&mut self, entries: &mut Entries) {
         unshare_buffers(entries);
+        let sent_at = Instant::now();
         if self.unacknowledged.is_empty() {
-            self.last_progress = Instant::now();
+            self.last_progress = sent_at;
         }
         for entry in &entries.entries {
             let bytes = body_bytes(entry) as u64;
-            self.unacknowledged.push_back((entry.seq, bytes));
+            self.unacknowledged.push_back(SentEntry {
+                seq: entry.seq,
+                bytes,
+                sent_at,
+            });
             self.bytes += bytes;
             self.memory.record_push(memory_bytes(1, bytes));
             self.sent_seq = self.sent_seq.max(entry.seq);
@@ -152,12 +164,9 @@ impl Window {
     pub(super) fn free_up_to(&mut self, seq: u64) -> (u32, u64) {
         let mut entries = 0;
         let mut freed_bytes = 0;
-        while let Some((first, bytes)) = self.unacknowledged.front()
-            && *first <= seq
-        {
+        while let Some(entry) = self.unacknowledged.pop_front_if(|entry| entry.seq <= seq) {
             entries += 1;
-            freed_bytes += bytes;
-            self.unacknowledged.pop_front();
+            freed_bytes += entry.bytes;
         }
         self.bytes -= freed_bytes;
         self.memory.record_ack(memory_bytes(entries, freed_bytes));
