@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{Attribute, Attributes, Error, GetOptions, ObjectStore, ObjectStoreExt as _};
@@ -30,6 +30,9 @@ const CONCURRENT_DELETES_MAX: usize = 16;
 /// Timeout for one request, unless `AWS_TIMEOUT` overrides it. Uploading several parts concurrently
 /// can take this long on a slow connection.
 const REQUEST_TIMEOUT_OPTION: (&str, &str) = ("timeout", "120 seconds");
+/// Time without a byte after which the read of a block fails. It allows for one retry after a silent
+/// connection. A read that is only slow goes on, because many downloads may share a narrow link.
+const READ_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval between a cluster's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(600);
@@ -242,14 +245,20 @@ impl Bucket {
         let start = number * BLOCK_BYTES as u64;
         let path = self.path(id);
         let range = start..start + BLOCK_BYTES as u64;
-        let read = timeout(BLOCK_TIMEOUT, self.store.get_range(&path, range)).await;
-        let reason = match read {
-            Ok(Ok(block)) => return Some(block),
-            Ok(Err(error)) => error.to_string(),
-            Err(elapsed) => elapsed.to_string(),
+        let read = async {
+            let options = GetOptions::default().with_range(Some(range));
+            let object = timeout(READ_IDLE_TIMEOUT, self.store.get_opts(&path, options)).await??;
+            let mut chunks = object.into_stream();
+            let mut block = BytesMut::with_capacity(BLOCK_BYTES);
+            while let Some(chunk) = timeout(READ_IDLE_TIMEOUT, chunks.try_next()).await?? {
+                block.extend_from_slice(&chunk);
+            }
+            anyhow::Ok(block.freeze())
         };
-        tracing::warn!(reason, "failed to read a media file from the bucket");
-        None
+        let log = |error: &anyhow::Error| {
+            tracing::warn!(reason = %error, "failed to read a media file from the bucket");
+        };
+        read.await.inspect_err(log).ok()
     }
 
     /// Whether a file's object exists and has `size` bytes. Returns `None` if the bucket fails.
