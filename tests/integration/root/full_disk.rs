@@ -188,6 +188,45 @@ async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
     fixture.verify_and_finish().await
 }
 
+/// One disk is smaller than the others, and the queues outgrow it. Its node falls behind instead of
+/// filling it, and catches up when there is space (contract C12).
+#[tokio::test]
+#[ignore = "run as root with `cargo xtask test process`"]
+async fn follower_does_not_fill_a_smaller_disk() -> Result<()> {
+    const BODY_BYTES: usize = 60_000;
+    let reserve = format!("[storage]\ndisk_reserve_percent = {RESERVE_PERCENT}\n");
+    let mut fixture = Fixture::start(&reserve).await?;
+    let small_node = fixture.cluster.leader_of(CAROL).await?;
+    fixture.disk(small_node).fill_below(RESERVE_PERCENT / 2)?;
+    fixture.wait_for_step_down(small_node).await?;
+    let count = fixture.disk(small_node).available_bytes()? * 3 / 2 / BODY_BYTES as u64;
+    // Random, because the store compresses.
+    let random_body = |_| rand::random_iter().take(BODY_BYTES).collect();
+    let bodies: Vec<Vec<u8>> = (0..count).map(random_body).collect();
+    (fixture
+        .sender
+        .send_all(CAROL, "large", &bodies, STEP_TIMEOUT))
+    .await?;
+    poll_until(STEP_TIMEOUT, "the small node's warning", async || {
+        let status = fixture.cluster.admin()?.status().await?;
+        let mut warnings = status.warnings.into_iter();
+        Ok(warnings.find(|warning| warning.contains("stopped storing")))
+    })
+    .await?;
+
+    fixture.disk(small_node).free()?;
+    // With another node killed, the small node is needed for a quorum.
+    let other_node = small_node % 3 + 1;
+    fixture.cluster.kill(other_node).await?;
+    (fixture
+        .sender
+        .send_all(CAROL, "later", &bodies[..1], STEP_TIMEOUT))
+    .await?;
+    fixture.send(MESSAGES).await?;
+    fixture.cluster.restart(other_node).await?;
+    fixture.verify_and_finish().await
+}
+
 /// Sends messages one at a time until one is rejected with `DISK_LOW`. Returns a future for its
 /// final response.
 async fn send_until_disk_low(fixture: &Fixture) -> Result<LocalBoxFuture<'_, Result<SendResult>>> {

@@ -53,6 +53,7 @@ pub use group::{
 };
 pub use log::{LogCacheLimit, LogRetention};
 pub use recovery::{Import, Survivor, recover};
+pub(crate) use replication::append_lag;
 pub use snapshot::{
     Export, ExportedRows, ReceiveProgress, SNAPSHOTS_MAX, SnapshotLimits, SplitHold,
 };

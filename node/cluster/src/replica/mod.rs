@@ -4,6 +4,7 @@
 //! requests from the router and from other nodes. This module does not send requests to other
 //! shards; the router does that.
 
+mod append_backpressure;
 mod backup_snapshot;
 mod cleanup_marks;
 pub mod clock;

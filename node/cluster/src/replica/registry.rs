@@ -360,11 +360,14 @@ impl Replicas {
     ///
     /// # Errors
     /// [`Error::NoReplica`] if this node does not have a replica with that id, or the replica has
-    /// failed.
+    /// failed; [`Error::DiskLow`] if its entries do not fit.
     pub async fn handle_raft(&self, request: RaftRequest) -> Result<RaftResponse, Error> {
         let replica = self
             .by_id(ReplicaId(request.replica))
             .ok_or(Error::NoReplica)?;
+        if self.context.health.disk_low() {
+            Box::pin(self.wait_for_log_space(&replica, &request)).await?;
+        }
         replica.group().handle(request).await.map_err(Error::from)
     }
 

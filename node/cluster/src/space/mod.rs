@@ -236,6 +236,16 @@ impl Budget {
         disk.is_some_and(|disk| self.state.lock().levels(&disk).is_nearly_low(&disk))
     }
 
+    /// Whether only the headroom is left, and at most half of the reserve. The node must then stop
+    /// following the leaders that accept messages.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.measure().is_some_and(|disk| {
+            let levels = self.state.lock().levels(&disk);
+            disk.available_bytes < levels.headroom.min(levels.reserve / 2)
+        })
+    }
+
     /// Returns the space that the Raft logs may take for replicas that lag: what no other work
     /// needs, but enough for a replica to catch up after a snapshot.
     #[must_use]

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use roost_proto::peer::failure::Reason;
 use roost_proto::peer::heartbeat::Kind;
-use roost_proto::peer::{Failure, Heartbeat};
+use roost_proto::peer::raft_request::Body;
+use roost_proto::peer::{Failure, Heartbeat, RaftRequest};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -115,4 +116,15 @@ impl Follower {
         contact.set_needed_from(heartbeat.min_retained_index);
         is_accepted
     }
+}
+
+/// If `request` appends entries, returns the number of committed entries that follow them.
+pub(crate) fn append_lag(request: &RaftRequest) -> Option<u64> {
+    let Some(Body::Append(bytes)) = &request.body else {
+        return None;
+    };
+    // The follower reports a request that cannot be decoded.
+    let append: AppendRequest = decode_message("append", bytes.clone()).ok()?;
+    let committed = append.leader_commit.map_or(0, |id| id.index);
+    Some(committed.saturating_sub(append.entries.last()?.log_id.index))
 }

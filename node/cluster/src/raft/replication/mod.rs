@@ -9,6 +9,7 @@ mod lease;
 mod rpc_client;
 
 pub(super) use self::append::{AppendSender, empty_append};
+pub(crate) use self::follower::append_lag;
 pub(super) use self::follower::{Follower, Local};
 pub(super) use self::last_contact::{LastContact, is_majority};
 pub(super) use self::lease::{LEASE_DURATION, Lease, NodeContact};
