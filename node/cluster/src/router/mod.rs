@@ -8,6 +8,7 @@
 //! The router also serves requests from the routers of other nodes ([`peer_service`]).
 
 mod background;
+mod batch_limit;
 pub mod client_errors;
 mod delivery_stream;
 mod fan_out_pacer;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use background::Background;
+pub use batch_limit::BatchLimit;
 pub use delivery_stream::{Credits, PushStream};
 use futures::channel::mpsc;
 use leader_cache::LeaderCache;

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prost::Message as _;
 use roost_base::failpoints::Failpoint;
 use roost_base::ids::{OutboxId, ShardId};
 use roost_base::{failpoints, metrics};
@@ -21,9 +22,10 @@ use roost_proto::storage::{
     Done, Inbound, OutboxHead, OutboxTrim, Outcome, Proposal, command, outcome,
 };
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::fan_out_pacer::{FanOutPacer, is_burst};
-use super::{Error, Router};
+use super::{BatchLimit, Error, Router};
 use crate::replica::Replica;
 use crate::replica::proposal_encoding::{encode, encode_lingering};
 
@@ -33,8 +35,6 @@ const ROWS_MAX: usize = 256;
 /// row may list thousands of ranges, and the command must fit into the destination's proposal
 /// queue.
 const ROWS_BYTES_MAX: u64 = 32 * 1024;
-/// Maximum bytes of message copies per command, the same as for a batch of new messages.
-const COPIES_BYTES_MAX: u64 = 512 * 1024;
 /// Timeout for one attempt to reach the destination.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum backoff after a failed attempt.
@@ -133,6 +133,7 @@ struct OutboxRelay<'a> {
     destination: OutboxId,
     /// The number of the last row that the destination has committed.
     committed: u64,
+    copies_limit: BatchLimit,
 }
 
 impl<'a> OutboxRelay<'a> {
@@ -148,6 +149,7 @@ impl<'a> OutboxRelay<'a> {
             replica,
             destination,
             committed: 0,
+            copies_limit: BatchLimit::default(),
         }
     }
 
@@ -222,7 +224,10 @@ impl<'a> OutboxRelay<'a> {
             return self.forward_without_confirmation(inbound).await;
         }
         let known_shards = inbound.shards;
-        let outcome = match self.propose(inbound, ATTEMPT_TIMEOUT).await {
+        let (bytes, sent_at) = (inbound.encoded_len(), Instant::now());
+        let result = self.propose(inbound, ATTEMPT_TIMEOUT).await;
+        self.copies_limit.record(bytes, sent_at.elapsed());
+        let outcome = match result {
             Err(Error::Moved { shards }) if shards > known_shards => {
                 return self.learn_split(shards).await;
             }
@@ -259,7 +264,7 @@ impl<'a> OutboxRelay<'a> {
         let view = self.replica.view();
         let reader = crate::replica::reader(&view);
         let bytes_max = if self.destination.is_copy_outbox() {
-            COPIES_BYTES_MAX
+            self.copies_limit.bytes() as u64
         } else {
             ROWS_BYTES_MAX
         };

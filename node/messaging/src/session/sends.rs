@@ -20,7 +20,7 @@ use roost_base::failpoints::{self, Failpoint};
 use roost_base::ids::{ShardId, UserId, validate_message_id};
 use roost_base::metrics;
 use roost_cluster::blobs::BlobId;
-use roost_cluster::router::client_errors;
+use roost_cluster::router::{BatchLimit, client_errors};
 use roost_proto::content::{Body, Content, Invalid};
 use roost_proto::storage::{self, SendItem, SendOrigin, outcome};
 use roost_proto::v1::{Code, Error, Kind, Send, SendResponse, Status};
@@ -32,8 +32,6 @@ use super::Origin;
 use super::SessionContext;
 
 const ITEMS_PER_BATCH: usize = 128;
-/// Maximum size of one batch, unless a single message is larger.
-const BATCH_BYTES: usize = 512 * 1024;
 /// Maximum length of `Send.excluded`.
 const EXCLUDED_MAX: usize = 1_024;
 /// Interval between checks for unresponsive shards.
@@ -61,6 +59,9 @@ struct Conversation {
     in_flight: usize,
     /// Canceled when the session abandons the current batch because the shard is unresponsive.
     cancel: CancellationToken,
+    batch_limit: BatchLimit,
+    /// The size in bytes and the send time of the current batch.
+    batch: (usize, Instant),
 }
 
 struct QueuedSend {
@@ -90,6 +91,8 @@ impl Conversation {
             queued: VecDeque::new(),
             in_flight: 0,
             cancel: CancellationToken::new(),
+            batch_limit: BatchLimit::default(),
+            batch: (0, Instant::now()),
         }
     }
 }
@@ -155,6 +158,8 @@ impl Sends {
         let conversation = self.conversations.get_mut(&to);
         let conversation =
             conversation.expect("a conversation stays in the map until its batch completes");
+        let (bytes, sent_at) = conversation.batch;
+        conversation.batch_limit.record(bytes, sent_at.elapsed());
         let mut responses = responses.unwrap_or_else(|error| {
             if error.retryable {
                 // Also reject the messages queued behind the failed batch. If they were proposed on
@@ -241,10 +246,12 @@ impl Sends {
         let mut sent = Vec::new();
         let mut bytes = 0;
         while let Some(next) = conversation.queued.front() {
-            bytes += next.item.encoded_len();
-            if !items.is_empty() && (items.len() == items_max || bytes > BATCH_BYTES) {
+            let new_bytes = bytes + next.item.encoded_len();
+            let is_full = items.len() == items_max || new_bytes > conversation.batch_limit.bytes();
+            if is_full && !items.is_empty() {
                 break;
             }
+            bytes = new_bytes;
             let next = conversation
                 .queued
                 .pop_front()
@@ -260,6 +267,7 @@ impl Sends {
             self.conversations.remove(to);
             return;
         }
+        conversation.batch = (bytes, Instant::now());
         let batch = storage::Send {
             from: self.context.identity.user.to_string(),
             device: self.context.identity.device,
