@@ -3,11 +3,12 @@
 
 use std::cell::OnceCell;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::server::conn::http2::Builder;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
-use roost_cluster::listener::http2::Http2Server;
+use hyper_util::rt::TokioTimer;
+use roost_cluster::listener::http2::{Http2Server, StreamExecutor};
 use roost_cluster::listener::{Listener, ListenerLimits};
 use roost_cluster::tls::public_certificate::Certificate;
 use roost_cluster::tls::self_signed::SelfSigned;
@@ -66,9 +67,14 @@ async fn serve() -> [SocketAddr; 2] {
         let address = listener
             .address()
             .expect("failed to get the listen address");
-        let mut builder = Builder::new(TokioExecutor::new());
+        let mut builder = Builder::new(StreamExecutor);
         builder.timer(TokioTimer::new());
-        let server = Http2Server::new(builder, Routes::default(), tls, CancellationToken::new());
+        let server = Arc::new(Http2Server::new(
+            builder,
+            Routes::default(),
+            tls,
+            CancellationToken::new(),
+        ));
         tokio::spawn(server.serve(listener));
         address
     })

@@ -92,6 +92,10 @@ impl ConnectionTracker {
         }
     }
 
+    pub(super) fn pinned_task(&self, id: u64) -> Option<AbortHandle> {
+        self.pinned.get(&id)?.1.task.clone()
+    }
+
     pub(super) fn task_if_pinned_once(&self, id: u64) -> Option<AbortHandle> {
         let (_, connection) = self.pinned.get(&id).filter(|(count, _)| *count == 1)?;
         connection.task.clone()

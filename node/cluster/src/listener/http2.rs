@@ -3,18 +3,22 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use roost_base::ids::NodeId;
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::task::AbortHandle;
+use tokio_io_timeout::TimeoutReader;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
@@ -28,11 +32,35 @@ use crate::tls::peer_mtls;
 /// The first byte of every TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE_RECORD: u8 = 22;
 
+tokio::task_local! {
+    /// The task that serves the current stream.
+    static STREAM_TASK: Arc<OnceLock<AbortHandle>>;
+}
+
+/// Runs each stream in a task that its handler can abort, which resets the stream. hyper has no
+/// other way to end a response that the client does not read.
+#[derive(Clone, Copy, Debug)]
+pub struct StreamExecutor;
+
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
+    fn execute(&self, stream: F) {
+        let handle = Arc::new(OnceLock::new());
+        let task = tokio::spawn(STREAM_TASK.scope(Arc::clone(&handle), stream));
+        handle.get_or_init(|| task.abort_handle());
+    }
+}
+
+/// Returns the task of the stream that the caller is serving, or `None` outside of HTTP/2.
+pub(super) fn stream_task() -> Option<AbortHandle> {
+    STREAM_TASK.try_with(|task| task.wait().clone()).ok()
+}
+
 /// State shared by all connections on a port.
 pub struct Http2Server {
-    builder: Builder<TokioExecutor>,
+    builder: Builder<StreamExecutor>,
     routes: Routes,
     tls: Option<TlsAcceptor>,
+    read_timeout: Option<Duration>,
     stopping: CancellationToken,
 }
 
@@ -41,17 +69,27 @@ impl Http2Server {
     /// connection finishes its open requests and closes.
     #[must_use]
     pub fn new(
-        builder: Builder<TokioExecutor>,
+        builder: Builder<StreamExecutor>,
         routes: Routes,
         tls: Option<Arc<ServerConfig>>,
         stopping: CancellationToken,
-    ) -> Arc<Self> {
-        Arc::new(Self {
+    ) -> Self {
+        Self {
             builder,
             routes,
             tls: tls.map(TlsAcceptor::from),
+            read_timeout: None,
             stopping,
-        })
+        }
+    }
+
+    /// Closes TLS connections on which nothing arrives for `timeout`.
+    #[must_use]
+    pub fn with_read_timeout(self, timeout: Duration) -> Self {
+        Self {
+            read_timeout: Some(timeout),
+            ..self
+        }
     }
 
     /// Accepts connections until shutdown begins, and returns once all of them have closed.
@@ -97,7 +135,14 @@ impl Http2Server {
             Ok(stream) => {
                 let stream = stream?;
                 let node = peer_mtls::peer_id(stream.get_ref().1);
-                Some(Arc::clone(&self).serve_requests(stream, permit, node))
+                let server = Arc::clone(&self);
+                Some(match self.read_timeout {
+                    Some(timeout) => {
+                        let stream = with_read_timeout(stream, timeout);
+                        server.serve_requests(stream, permit, node).left_future()
+                    }
+                    None => server.serve_requests(stream, permit, node).right_future(),
+                })
             }
             Err(error) => {
                 tracing::debug!(%error, "TLS handshake failed");
@@ -170,4 +215,14 @@ impl Http2Server {
             }
         }
     }
+}
+
+/// Makes a read from `stream` fail once it has waited for `timeout`.
+pub(crate) fn with_read_timeout<S: AsyncRead>(
+    stream: S,
+    timeout: Duration,
+) -> Pin<Box<TimeoutReader<S>>> {
+    let mut stream = TimeoutReader::new(stream);
+    stream.set_timeout(Some(timeout));
+    Box::pin(stream)
 }

@@ -548,6 +548,17 @@ impl Connection {
 }
 
 impl EvictionGuard {
+    /// Returns the task whose abortion ends the request that the caller is handling: that of the
+    /// stream in HTTP/2, and that of the connection in HTTP/1.
+    #[must_use]
+    pub fn request_task(&self) -> Option<AbortHandle> {
+        http2::stream_task().or_else(|| {
+            let permit = self.0.upgrade()?;
+            let connections = permit.admission.connections.lock();
+            connections.tracker.pinned_task(permit.id)
+        })
+    }
+
     /// Closes the connection after `delay`, unless it also carries other sessions or transfers.
     pub fn close_unless_shared(&self, delay: Duration) {
         let Some(permit) = self.0.upgrade() else {

@@ -1,11 +1,12 @@
 //! Peer links over gRPC and TLS. There is a separate connection for each node and lane, to avoid
 //! head-of-line blocking between lanes.
 //!
-//! HTTP/2 pings detect a dead node or a silent connection (see [`Timeouts`]); calls have their own
+//! A connection on which nothing arrives is closed (see [`Timeouts`]); calls have their own
 //! deadlines. [`introduce`] works without a link, because nodes use it to discover their cluster.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -28,6 +29,7 @@ use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error as TlsError};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpStream;
+use tokio_io_timeout::TimeoutReader;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
@@ -36,6 +38,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use super::{Dial, DialError, FrameQueue, Lane, MESSAGE_BYTES_MAX, SyncCounts, Timeouts};
+use crate::listener::http2::with_read_timeout;
 use crate::tls::peer_mtls;
 
 /// Stream metadata key for the cluster id.
@@ -55,7 +58,11 @@ pub const LEVEL_KEYS: [&str; 2] = ["roost-feature-level-min", "roost-feature-lev
 /// time does not throttle a busy link.
 pub(super) const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
-/// Timeout for the connection and the pings of a restore. The command does not know the nodes'
+/// Timeout for HTTP/2 pings, which keep a call without frames, such as a restore, from falling
+/// silent. On a busy link, a ping may take long.
+pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Timeout for the connection of a restore and for its silence. The command does not know the nodes'
 /// election timeout, so this suits the longest.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -148,7 +155,7 @@ impl Dialer {
         frames: FrameQueue,
     ) -> Result<BoxStream<'static, Frame>, ConnectError> {
         let mut client = self.connect(address, node).await?;
-        let mut request = self.open_request(node, frames);
+        let mut request = self.open_request(node, self.timeouts.keep_alive(frames));
         lane.pad(request.metadata_mut());
         let response = match lane {
             Lane::Control => client.control(request).await,
@@ -159,8 +166,8 @@ impl Dialer {
         let instance = response.metadata().get(INSTANCE_KEY);
         let instance = instance.and_then(|it| it.to_str().ok()?.parse().ok());
         let claim = (self.sync_counts.instances).claim(node, instance.unwrap_or_default());
-        let claim = claim.map_err(|error| no_connection(address, error))?;
-        let frames = response.into_inner();
+        let claim = claim.await.map_err(|error| no_connection(address, error))?;
+        let frames = response.into_inner().take_until(claim.revoked());
         let frames = frames.inspect_err(move |status| log_link_closed(node, lane, status));
         // The connection closes when its client is dropped, so keep the client alive inside the
         // stream.
@@ -175,12 +182,7 @@ impl Dialer {
         address: &str,
         node: NodeId,
     ) -> Result<PeerClient<Channel>, ConnectError> {
-        let endpoint = endpoint(address)?
-            .http2_keep_alive_interval(self.timeouts.keep_alive_interval)
-            .keep_alive_timeout(self.timeouts.keep_alive_timeout)
-            .keep_alive_while_idle(true);
-        let tcp = Connector::new(self.timeouts.connect);
-        connect(&endpoint, tcp, &self.tls, address, Some(node)).await
+        connect(self.timeouts, &self.tls, address, Some(node)).await
     }
 
     /// Builds the request that opens a stream to `target`.
@@ -259,8 +261,7 @@ pub async fn introduce(
     introduction: Introduction,
 ) -> Result<Introduction, ConnectError> {
     with_timeout(address, timeouts.open, async {
-        let tcp = Connector::new(timeouts.connect);
-        let mut client = connect(&endpoint(address)?, tcp, tls, address, None).await?;
+        let mut client = connect(timeouts, tls, address, None).await?;
         let response = client.introduce(introduction).await;
         Ok(response.map_err(to_rejected_error(address))?.into_inner())
     })
@@ -277,16 +278,12 @@ pub async fn restore(
     address: &str,
     request: RestoreRequest,
 ) -> Result<RestoreResponse, ConnectError> {
-    let endpoint = endpoint(address)?
-        .http2_keep_alive_interval(Timeouts::LOCAL.keep_alive_interval)
-        .keep_alive_timeout(RESTORE_TIMEOUT);
-    let connection = connect(
-        &endpoint,
-        Connector::new(RESTORE_TIMEOUT),
-        tls,
-        address,
-        None,
-    );
+    let timeouts = Timeouts {
+        connect: RESTORE_TIMEOUT,
+        keep_alive_timeout: RESTORE_TIMEOUT,
+        ..Timeouts::LOCAL
+    };
+    let connection = connect(timeouts, tls, address, None);
     let mut client = with_timeout(address, RESTORE_TIMEOUT, connection).await?;
     match client.restore(request).await {
         Ok(response) => Ok(response.into_inner()),
@@ -307,25 +304,22 @@ async fn with_timeout<T>(
         .unwrap_or_else(|_| Err(no_connection(address, "timed out")))
 }
 
-/// Builds the endpoint for an address. Callers apply the connect timeout.
-fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| no_connection(address, error))?;
-    Ok(endpoint
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES))
-}
-
 /// Connects to `target`, or to any node in the cluster if `target` is `None`.
 async fn connect(
-    endpoint: &Endpoint,
-    tcp: Connector,
+    timeouts: Timeouts,
     tls: &Arc<ClientConfig>,
     address: &str,
     target: Option<NodeId>,
 ) -> Result<PeerClient<Channel>, ConnectError> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|error| no_connection(address, error))?
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .http2_keep_alive_interval(timeouts.keep_alive_timeout / 2)
+        .keep_alive_timeout(PING_TIMEOUT);
     let connector = PeerConnector {
-        tcp,
+        tcp: Connector::new(timeouts.connect),
+        read_timeout: timeouts.keep_alive_timeout,
         tls: Arc::clone(tls).into(),
         name: peer_mtls::server_name(target),
         address: address.into(),
@@ -349,13 +343,14 @@ async fn connect(
 #[derive(Clone)]
 struct PeerConnector {
     tcp: Connector,
+    read_timeout: Duration,
     tls: TlsConnector,
     name: ServerName<'static>,
     address: Arc<str>,
 }
 
 impl Service<Uri> for PeerConnector {
-    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Response = TokioIo<Pin<Box<TimeoutReader<TlsStream<TcpStream>>>>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -372,7 +367,10 @@ impl Service<Uri> for PeerConnector {
             // Wait for the server's first bytes, or an error, to learn whether the certificate was
             // accepted.
             stream.fill_buf().await?;
-            Ok(TokioIo::new(stream))
+            Ok(TokioIo::new(with_read_timeout(
+                stream,
+                connector.read_timeout,
+            )))
         })
     }
 }

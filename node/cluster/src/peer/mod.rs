@@ -36,6 +36,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub use frame_queue::FrameQueue;
+use futures::Stream;
 use futures::future::BoxFuture;
 pub use instances::{DuplicateNode, Instances};
 pub use links::{Dial, DialError, Links};
@@ -43,9 +44,10 @@ pub use rollback_detection::SyncCounts;
 use roost_base::config;
 use roost_base::ids::NodeId;
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, Detach, Failure, GrantCredits, Push, Request, Response,
+    AttachRequest, AttachResponse, Detach, Failure, Frame, GrantCredits, Push, Request, Response,
 };
 use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, MissedTickBehavior};
 use tonic::metadata::MetadataMap;
 
 /// Maximum size of a message, and therefore of a frame, in either direction. A frame is limited to
@@ -102,10 +104,10 @@ pub struct Timeouts {
     /// Timeout for opening a link or for an introduction, which take four round trips (TCP, TLS and
     /// the first call). A name lookup that takes longer serves a later attempt.
     open: Duration,
-    /// Interval between pings on a link.
+    /// Time without a message after which each side of a link sends an empty frame.
     keep_alive_interval: Duration,
-    /// Time without a ping response after which a link is closed. A single lost ping does not close
-    /// it.
+    /// Time without any received bytes after which a connection is closed. Waiting for the response
+    /// to a ping would close busy links, because the ping queues behind their entries.
     keep_alive_timeout: Duration,
 }
 
@@ -115,7 +117,7 @@ impl Timeouts {
         connect: Duration::from_secs(1),
         open: Duration::from_secs(2),
         keep_alive_interval: Duration::from_millis(500),
-        keep_alive_timeout: Duration::from_millis(1500),
+        keep_alive_timeout: Duration::from_secs(2),
     };
 
     /// Returns the timeouts for the round-trip time that the election timeout implies.
@@ -127,6 +129,17 @@ impl Timeouts {
             keep_alive_interval: raft.scale(Self::LOCAL.keep_alive_interval),
             keep_alive_timeout: raft.scale(Self::LOCAL.keep_alive_timeout),
         }
+    }
+
+    /// Fills the pauses in `frames` with empty frames.
+    fn keep_alive(self, frames: FrameQueue) -> impl Stream<Item = Frame> + Send + use<> {
+        use tokio_stream::StreamExt as _;
+        let interval = self.keep_alive_interval;
+        let mut ticks = tokio::time::interval_at(Instant::now() + interval, interval);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        frames
+            .timeout_repeating(ticks)
+            .map(Result::unwrap_or_default)
     }
 }
 

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::server::conn::http2::Builder;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use prost::Message as _;
 use roost_base::ids::NodeId;
 use roost_base::logging::Throttle;
@@ -21,16 +21,18 @@ use roost_proto::storage::SyncCount;
 use rustls::ServerConfig;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::callee::Callee;
 use super::grpc::{
-    CLUSTER_KEY, INSTANCE_KEY, LAST_KNOWN_KEY, LEVEL_KEYS, STORE_KEY, VERSION_KEY, WINDOW_BYTES,
+    CLUSTER_KEY, INSTANCE_KEY, LAST_KNOWN_KEY, LEVEL_KEYS, PING_TIMEOUT, STORE_KEY, VERSION_KEY,
+    WINDOW_BYTES,
 };
 use super::instances::{Claim, Instances};
 use super::{Lane, LinkId, LinkLimits, MESSAGE_BYTES_MAX, Service, Timeouts};
-use crate::listener::http2::Http2Server;
+use crate::listener::http2::{Http2Server, StreamExecutor};
 use crate::listener::{Connection, Listener};
 
 /// Decides which nodes may open links, based on the cluster that this node belongs to. TLS has
@@ -59,7 +61,7 @@ pub trait AdmissionPolicy: Send + Sync + 'static {
     fn instances(&self) -> &Instances;
 
     /// Handles a node's introduction and returns this node's introduction.
-    fn introduce(&self, node: NodeId, introduction: Introduction) -> Introduction;
+    fn introduce(&self, node: NodeId, introduction: Introduction) -> BoxFuture<'_, Introduction>;
 
     /// Runs one step of a restore, or returns a message for the operator.
     fn restore(&self, request: RestoreRequest) -> BoxFuture<'_, Result<RestoreResponse, String>>;
@@ -73,6 +75,7 @@ struct Inner {
     policy: Arc<dyn AdmissionPolicy>,
     service: OnceLock<Arc<dyn Service>>,
     limits: LinkLimits,
+    timeouts: Timeouts,
     next_link: AtomicU64,
     shutdown: CancellationToken,
 }
@@ -84,12 +87,14 @@ impl Server {
     pub fn new(
         policy: Arc<dyn AdmissionPolicy>,
         limits: LinkLimits,
+        timeouts: Timeouts,
         shutdown: CancellationToken,
     ) -> Self {
         Self(Arc::new(Inner {
             policy,
             service: OnceLock::new(),
             limits,
+            timeouts,
             next_link: AtomicU64::new(LinkId::FIRST_REMOTE),
             shutdown,
         }))
@@ -101,12 +106,13 @@ impl Server {
     }
 
     /// Serves with this TLS configuration until shutdown, then waits for all links to close.
-    pub async fn run(self, listener: Listener, tls: Arc<ServerConfig>, timeouts: Timeouts) {
-        let mut http2 = Builder::new(TokioExecutor::new());
+    pub async fn run(self, listener: Listener, tls: Arc<ServerConfig>) {
+        let timeouts = self.0.timeouts;
+        let mut http2 = Builder::new(StreamExecutor);
         http2
             .timer(TokioTimer::new())
-            .keep_alive_interval(timeouts.keep_alive_interval)
-            .keep_alive_timeout(timeouts.keep_alive_timeout)
+            .keep_alive_interval(timeouts.keep_alive_timeout / 2)
+            .keep_alive_timeout(PING_TIMEOUT)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES);
         let peers = PeerServer::new(self.clone())
@@ -114,16 +120,17 @@ impl Server {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let routes = Routes::new(peers).prepare();
         let http2 = Http2Server::new(http2, routes, Some(tls), self.0.shutdown.clone());
-        http2.serve(listener).await;
+        let http2 = http2.with_read_timeout(timeouts.keep_alive_timeout);
+        Arc::new(http2).serve(listener).await;
     }
 
-    fn open(
+    async fn open(
         &self,
         lane: Lane,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<FrameStream>, Status> {
         let from = caller_id(&request)?;
-        let claim = self.admit(from, &request)?;
+        let claim = self.admit(from, request.metadata()).await?;
         let service = self.0.service.get().ok_or_else(not_serving)?;
         let link = LinkId(self.0.next_link.fetch_add(1, Ordering::Relaxed));
         Connection::from_extensions(request.extensions()).trust();
@@ -137,7 +144,9 @@ impl Server {
             self.0.shutdown.child_token(),
         );
         let (incoming, rejection) = split_at_decode_error(from, request.into_inner());
+        let incoming = incoming.take_until(Box::pin(claim.revoked()));
         tokio::spawn(callee.run(incoming).map(move |()| drop(claim)));
+        let frames = self.0.timeouts.keep_alive(frames);
         let mut response = Response::new(frames.map(Ok).chain(rejection).boxed());
         let instance = self.0.policy.instances().own();
         response
@@ -148,12 +157,9 @@ impl Server {
     }
 
     /// Validates the metadata of a new link.
-    fn admit(&self, from: NodeId, request: &Request<Streaming<Frame>>) -> Result<Claim, Status> {
+    async fn admit(&self, from: NodeId, metadata: &MetadataMap) -> Result<Arc<Claim>, Status> {
         let get_text = |key| {
-            let value = request
-                .metadata()
-                .get(key)
-                .and_then(|value| value.to_str().ok());
+            let value = metadata.get(key).and_then(|value| value.to_str().ok());
             value.ok_or_else(|| Status::invalid_argument(format!("missing metadata key {key}")))
         };
         let get_number = |key| {
@@ -163,7 +169,7 @@ impl Server {
             })
         };
         let get_sync_count = |key| {
-            let value = request.metadata().get_bin(key);
+            let value = metadata.get_bin(key);
             let value = value.and_then(|value| value.to_bytes().ok());
             value
                 .and_then(|value| SyncCount::decode(value).ok())
@@ -181,16 +187,16 @@ impl Server {
             Status::failed_precondition(format!("incompatible caller: {reason}"))
         })?;
         let policy = &self.0.policy;
-        policy
-            .admit(get_text(CLUSTER_KEY)?, from)
-            .and_then(|()| {
-                let count_at_open = get_sync_count(STORE_KEY)?;
-                let claim = policy.instances().claim(from, count_at_open.instance);
-                let claim = claim.map_err(|error| error.to_string())?;
-                policy.check_stores(from, count_at_open, get_sync_count(LAST_KNOWN_KEY)?)?;
-                Ok(claim)
-            })
-            .map_err(Status::permission_denied)
+        let cluster_id = get_text(CLUSTER_KEY)?;
+        let admission = async {
+            policy.admit(cluster_id, from)?;
+            let count_at_open = get_sync_count(STORE_KEY)?;
+            let claim = policy.instances().claim(from, count_at_open.instance);
+            let claim = claim.await.map_err(|error| error.to_string())?;
+            policy.check_stores(from, count_at_open, get_sync_count(LAST_KNOWN_KEY)?)?;
+            Ok::<_, String>(claim)
+        };
+        admission.await.map_err(Status::permission_denied)
     }
 }
 
@@ -215,7 +221,7 @@ impl Peer for Server {
         let from = caller_id(&request)?;
         Connection::from_extensions(request.extensions()).trust();
         let response = self.0.policy.introduce(from, request.into_inner());
-        Ok(Response::new(response))
+        Ok(Response::new(response.await))
     }
 
     async fn restore(
@@ -234,21 +240,21 @@ impl Peer for Server {
         &self,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<FrameStream>, Status> {
-        self.open(Lane::Control, request)
+        self.open(Lane::Control, request).await
     }
 
     async fn traffic(
         &self,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<FrameStream>, Status> {
-        self.open(Lane::Traffic, request)
+        self.open(Lane::Traffic, request).await
     }
 
     async fn bulk(
         &self,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<FrameStream>, Status> {
-        self.open(Lane::Bulk, request)
+        self.open(Lane::Bulk, request).await
     }
 }
 

@@ -19,11 +19,12 @@ use roost_proto::peer::raft_request::Body;
 use roost_proto::peer::request::Request as RequestKind;
 use roost_proto::peer::response::Response as ResponseKind;
 use roost_proto::peer::{
-    AttachmentEnded, Frame, Introduction, Message, RaftRequest, RaftResponse, push,
+    AttachmentEnded, Frame, Introduction, Message, RaftRequest, RaftResponse, TestEntry, push,
 };
 use roost_proto::storage::SyncCount;
 use roost_proto::v1::Entries;
 use roost_state::storage::memory::MemoryStore;
+use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -179,11 +180,11 @@ impl AdmissionPolicy for FakeService {
         }
     }
 
-    fn introduce(&self, _: NodeId, introduction: Introduction) -> Introduction {
-        Introduction {
+    fn introduce(&self, _: NodeId, introduction: Introduction) -> BoxFuture<'_, Introduction> {
+        Box::pin(std::future::ready(Introduction {
             wire_version: PEER_WIRE_VERSION,
             ..introduction
-        }
+        }))
     }
 }
 
@@ -199,9 +200,9 @@ impl TestServer {
         let listener = listen(address);
         let address = listener.address().expect("the listener should be bound");
         let shutdown = CancellationToken::new();
-        let server = Server::new(fake.clone(), limits, shutdown.clone());
+        let server = Server::new(fake.clone(), limits, Timeouts::LOCAL, shutdown.clone());
         server.serve(fake.clone());
-        let task = tokio::spawn(server.run(listener, cluster_tls(2).server, Timeouts::LOCAL));
+        let task = tokio::spawn(server.run(listener, cluster_tls(2).server));
         Self {
             address,
             shutdown,
@@ -330,7 +331,7 @@ async fn second_process_of_a_node_gets_links_only_once_the_first_has_none() {
 
     // The same holds for the process that is called.
     let counts = sync_counts_of_instance(1);
-    let claim = counts.instances.claim(node(2), 9);
+    let claim = counts.instances.claim(node(2), 9).await;
     let caller = start_process(counts, first_exits.clone());
     assert_eq!(call(&caller, 5).await, Err(Error::Unreachable(node(2))));
     drop(claim);
@@ -338,6 +339,62 @@ async fn second_process_of_a_node_gets_links_only_once_the_first_has_none() {
 
     first_exits.cancel();
     retry_until_connected(&second).await;
+}
+
+/// The request takes longer than the keep-alive timeout, and a ping would be stuck behind it.
+#[tokio::test]
+async fn narrow_link_stays_open_while_bytes_arrive_and_closes_when_they_stop() {
+    const CHUNK_BYTES: usize = 16 << 10;
+    const CHUNKS: u32 = 100;
+    let (_fake, server, _) = start_pair().await;
+    let relay = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let links = dial(relay.local_addr().expect("bound"), CLUSTER, limits());
+    let falls_silent = CancellationToken::new();
+    let run_relay = async {
+        let (mut caller, _) = relay.accept().await?;
+        let connector = roost_connector::Connector::new(LONG_TIMEOUT);
+        let mut callee = connector.connect(&server.address.to_string()).await?;
+        let ((mut requests, mut to_caller), (mut replies, mut to_callee)) =
+            (caller.split(), callee.split());
+        let narrow = async {
+            while tokio::io::copy(
+                &mut (&mut requests).take(CHUNK_BYTES as u64),
+                &mut to_callee,
+            )
+            .await?
+                > 0
+            {
+                tokio::time::sleep(Timeouts::LOCAL.keep_alive_timeout * 2 / CHUNKS).await;
+            }
+            Ok(())
+        };
+        let wide = tokio::io::copy(&mut replies, &mut to_caller);
+        falls_silent
+            .run_until_cancelled(futures::future::try_join(narrow, wide))
+            .await;
+        std::future::pending::<std::io::Result<()>>().await
+    };
+    let calls = async {
+        let padding = vec![0; CHUNK_BYTES * CHUNKS as usize].into();
+        let entry = TestEntry {
+            padding,
+            syncs: false,
+        };
+        let request = Request {
+            request: Some(RequestKind::TestEntry(entry)),
+        };
+        let reply = links
+            .call(node(2), Lane::Traffic, LONG_TIMEOUT, request)
+            .await;
+        assert_eq!(reply, Ok(Response::default()));
+        falls_silent.cancel();
+        assert_eq!(call(&links, 5).await, Err(Error::Unreachable(node(2))));
+    };
+    tokio::select! {
+        biased;
+        result = run_relay => panic!("the relay failed: {result:?}"),
+        () = calls => {}
+    }
 }
 
 #[tokio::test]
@@ -595,8 +652,9 @@ async fn undecodable_frame_closes_link_with_error() {
         .max_encoding_message_size(usize::MAX);
     let frames = futures::stream::iter([frame]).chain(futures::stream::pending());
     let link = client.traffic(dialer.open_request(node(2), frames)).await;
-    let mut responses = link.expect("failed to open the link").into_inner();
-    let result = tokio::time::timeout(LONG_TIMEOUT, responses.message()).await;
+    let responses = link.expect("failed to open the link").into_inner();
+    let keep_alives = futures::TryStreamExt::try_collect::<Vec<_>>(responses);
+    let result = tokio::time::timeout(LONG_TIMEOUT, keep_alives).await;
     let reason = result
         .expect("the link should close")
         .expect_err("the link should close with an error");
@@ -610,12 +668,8 @@ async fn handles_introductions_before_serving() {
     let listener = listen("127.0.0.1:0");
     let address = listener.address().expect("the listener should be bound");
     let shutdown = CancellationToken::new();
-    let server = Server::new(fake, limits(), shutdown.clone());
-    let task = tokio::spawn(
-        server
-            .clone()
-            .run(listener, cluster_tls(2).server, Timeouts::LOCAL),
-    );
+    let server = Server::new(fake, limits(), Timeouts::LOCAL, shutdown.clone());
+    let task = tokio::spawn(server.clone().run(listener, cluster_tls(2).server));
 
     let address_text = address.to_string();
     let tls = cluster_tls(1).client;

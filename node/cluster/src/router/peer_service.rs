@@ -95,6 +95,10 @@ impl Service for PeerService {
                 response.map(PeerResponse::TestEntry)
             })
             .boxed(),
+            Some(PeerRequest::ListClaims(request)) => {
+                let claims = context.sync_counts.instances.list(&request);
+                respond(async move { Ok(PeerResponse::Claims(claims)) }).boxed()
+            }
             Some(PeerRequest::Status(_)) => {
                 let router = Arc::clone(&self.0);
                 respond(

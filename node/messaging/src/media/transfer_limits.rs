@@ -1,7 +1,13 @@
 //! Limits a node's concurrent uploads and downloads, and the number of blocks that they hold in
 //! memory.
+//!
+//! Transfers have no deadline, because a phone may be slow. When the node is at its limit, a new
+//! client instead takes the place of a transfer that has stalled, or of one of a client that has
+//! many. The evicted client can resume its transfer.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -11,6 +17,8 @@ use roost_cluster::listener::{Connection, EvictionGuard};
 use roost_cluster::router::client_errors;
 use roost_proto::v1::{Code, Error};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 /// Maximum number of concurrent uploads and downloads per node. Additional ones get `OVERLOADED`.
 const TRANSFERS_MAX: usize = 1_024;
@@ -26,25 +34,32 @@ const READ_AHEAD_TRANSFERS_MAX: usize = 4;
 /// Maximum number of blocks that a download holds in memory when it reads ahead.
 const READ_AHEAD_BLOCKS_MAX: u64 = 4;
 
+/// Time per block above which a transfer counts as stalled, and may be evicted.
+const BLOCK_TIME_MAX: Duration = Duration::from_secs(10);
+/// Maximum number of transfers that a client is sure to keep while they make progress.
+const PROTECTED_TRANSFERS_MAX: usize = 4;
+
 /// The active transfers.
 #[derive(Clone)]
 pub(super) struct Transfers {
-    active: Arc<Mutex<Vec<Reservation>>>,
+    /// Oldest first.
+    active: Arc<Mutex<Vec<Arc<Reservation>>>>,
     /// Maximum number of blocks that all transfers may hold in memory.
     blocks_max: u64,
 }
 
 /// The blocks that one transfer may hold in memory.
-#[derive(Clone, PartialEq)]
 struct Reservation {
     client: String,
     blocks: u64,
+    stalls_at: Mutex<Instant>,
+    request: Option<AbortHandle>,
 }
 
 /// Guard for an upload or download, which counts as active until this is dropped.
 pub struct Transfer {
     transfers: Transfers,
-    reservation: Reservation,
+    reservation: Arc<Reservation>,
     blocks: Arc<Semaphore>,
     _eviction_guard: EvictionGuard,
 }
@@ -53,13 +68,13 @@ pub struct Transfer {
 pub struct BlockPermit {
     _permit: OwnedSemaphorePermit,
     /// A download counts as active while any of its blocks is in memory.
-    _transfer: Arc<Transfer>,
+    transfer: Arc<Transfer>,
 }
 
 /// A block that holds its permit until the connection has written or dropped it.
 struct Block {
     bytes: Bytes,
-    _permit: BlockPermit,
+    permit: BlockPermit,
 }
 
 impl Transfers {
@@ -82,34 +97,77 @@ impl Transfers {
             used: active.iter().map(|it| it.blocks).sum(),
         };
         let is_within_share = memory.allows(own().map(|it| it.blocks).sum(), 1);
-        let (code, reason) = if client_count >= CLIENT_TRANSFERS_MAX || !is_within_share {
+        let reject = |code, reason| Err(client_errors::retryable(code, reason, RETRY_AFTER_MS));
+        if client_count >= CLIENT_TRANSFERS_MAX || !is_within_share {
             let reason = "too many concurrent file transfers from this client";
-            (Code::TooManyRequests, reason)
-        } else if active.len() >= TRANSFERS_MAX || !memory.has_capacity(1) {
+            return reject(Code::TooManyRequests, reason);
+        }
+        let is_full = active.len() >= TRANSFERS_MAX || !memory.has_capacity(1);
+        if is_full && (client_count > 0 || !evict_one(&mut active)) {
             let reason = "too many concurrent file transfers on this node";
-            (Code::Overloaded, reason)
+            return reject(Code::Overloaded, reason);
+        }
+        let reads_ahead = client_count < READ_AHEAD_TRANSFERS_MAX
+            && memory.used + READ_AHEAD_BLOCKS_MAX <= memory.max / 4;
+        let blocks = if reads_ahead {
+            READ_AHEAD_BLOCKS_MAX
         } else {
-            let reads_ahead = client_count < READ_AHEAD_TRANSFERS_MAX
-                && memory.used + READ_AHEAD_BLOCKS_MAX <= memory.max / 4;
-            let blocks = if reads_ahead {
-                READ_AHEAD_BLOCKS_MAX
-            } else {
-                1
-            };
-            let reservation = Reservation { client, blocks };
-            active.push(reservation.clone());
-            return Ok(Transfer {
-                transfers: self.clone(),
-                reservation,
-                blocks: Arc::new(Semaphore::new(blocks as usize)),
-                _eviction_guard: connection.pin(),
-            });
+            1
         };
-        Err(client_errors::retryable(code, reason, RETRY_AFTER_MS))
+        let eviction_guard = connection.pin();
+        let reservation = Arc::new(Reservation {
+            client,
+            blocks,
+            stalls_at: Mutex::new(Instant::now() + BLOCK_TIME_MAX),
+            request: eviction_guard.request_task(),
+        });
+        active.push(Arc::clone(&reservation));
+        Ok(Transfer {
+            transfers: self.clone(),
+            reservation,
+            blocks: Arc::new(Semaphore::new(blocks as usize)),
+            _eviction_guard: eviction_guard,
+        })
     }
 }
 
+/// Ends the transfer that stalled first or, if none has, the newest of the client with the most.
+/// Returns false if all transfers are protected.
+fn evict_one(active: &mut Vec<Arc<Reservation>>) -> bool {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for reservation in active.iter() {
+        *counts.entry(&reservation.client).or_default() += 1;
+    }
+    let stalls_at = |index: &usize| *active[*index].stalls_at.lock();
+    let count = |index: &usize| counts[&*active[*index].client];
+    let stalled = (0..active.len()).min_by_key(stalls_at);
+    let excess = (0..active.len()).max_by_key(count);
+    let stalled = stalled.filter(|it| stalls_at(it) <= Instant::now());
+    let Some(index) = stalled.or(excess.filter(|it| count(it) > PROTECTED_TRANSFERS_MAX)) else {
+        return false;
+    };
+    if let Some(request) = &active.remove(index).request {
+        request.abort();
+    }
+    true
+}
+
 impl Transfer {
+    /// Records that the client has sent or received `bytes`.
+    pub fn record_progress(&self, bytes: usize) {
+        let earned = BLOCK_TIME_MAX.mul_f64(bytes as f64 / BLOCK_BYTES as f64);
+        let now = Instant::now();
+        let mut stalls_at = self.reservation.stalls_at.lock();
+        *stalls_at = (stalls_at.max(now) + earned).min(now + BLOCK_TIME_MAX);
+    }
+
+    /// Waits until the connection has written or dropped all blocks of the download. Its response
+    /// must not end before that, or an eviction could no longer free them.
+    pub async fn flush(&self) {
+        // The semaphore is never closed.
+        let _ = (self.blocks.acquire_many(self.reservation.blocks as u32)).await;
+    }
+
     /// Waits until the download may hold another block in memory.
     ///
     /// # Panics
@@ -118,7 +176,7 @@ impl Transfer {
         let permit = Arc::clone(&self.blocks).acquire_owned().await;
         BlockPermit {
             _permit: permit.expect("the semaphore is never closed"),
-            _transfer: self,
+            transfer: self,
         }
     }
 }
@@ -130,7 +188,7 @@ impl BlockPermit {
     pub fn hold(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Block {
             bytes,
-            _permit: self,
+            permit: self,
         })
     }
 }
@@ -141,12 +199,16 @@ impl AsRef<[u8]> for Block {
     }
 }
 
+impl Drop for Block {
+    fn drop(&mut self) {
+        self.permit.transfer.record_progress(self.bytes.len());
+    }
+}
+
 impl Drop for Transfer {
     fn drop(&mut self) {
         let mut active = self.transfers.active.lock();
-        if let Some(index) = active.iter().position(|other| *other == self.reservation) {
-            active.swap_remove(index);
-        }
+        active.retain(|other| !Arc::ptr_eq(other, &self.reservation));
     }
 }
 
@@ -164,6 +226,8 @@ mod tests {
         let others = CLIENT_TRANSFERS_MAX..TRANSFERS_MAX;
         let other_transfers: Vec<_> = others.map(|number| begin(&number.to_string())).collect();
         assert!(other_transfers.iter().all(Result::is_ok));
+        let bob = begin("bob");
+        assert!(bob.is_ok(), "Bob should take the place of one of Ann's");
         assert_eq!(code(begin("bob")), Some(Code::Overloaded));
         drop(ann_transfers);
         assert_eq!(code(begin("ann")), None);
@@ -179,7 +243,24 @@ mod tests {
         };
         let mut all: Vec<_> = (0..BLOCKS).flat_map(|_| begin("ann")).collect();
         assert_eq!(blocks(&all), BLOCKS / 2);
-        all.extend((0..BLOCKS).flat_map(|number| begin(&number.to_string())));
+        all.extend((0..BLOCKS / 2).flat_map(|number| begin(&number.to_string())));
         assert_eq!(blocks(&all), BLOCKS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_client_evicts_only_a_transfer_that_is_too_slow() {
+        let transfers = Transfers::new(2 * BLOCK_BYTES as u64);
+        let begin = |client: &str| transfers.begin(client.to_owned(), &Connection::default());
+        let [steady, dripping] = ["ann", "eve"].map(|it| begin(it).expect("there should be room"));
+        dripping.record_progress(100 * BLOCK_BYTES);
+        for _ in 0..3 {
+            assert!(begin("bob").is_err());
+            steady.record_progress(BLOCK_BYTES / 2);
+            dripping.record_progress(1);
+            tokio::time::advance(BLOCK_TIME_MAX * 2 / 5).await;
+        }
+        let bob = begin("bob");
+        assert!(bob.is_ok() && begin("carol").is_err());
+        assert_eq!(transfers.active.lock()[0].client, "ann");
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::server::conn::http2::Builder;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
-use roost_cluster::listener::http2::Http2Server;
+use hyper_util::rt::TokioTimer;
+use roost_cluster::listener::http2::{Http2Server, StreamExecutor};
 use roost_cluster::listener::{KEEP_ALIVE_INTERVAL, Listener};
 use rustls::ServerConfig;
 use tokio::runtime::Handle;
@@ -28,7 +28,7 @@ pub(crate) fn server(
     tls: Option<Arc<ServerConfig>>,
     stopping: CancellationToken,
 ) -> Arc<Http2Server> {
-    let mut http2 = Builder::new(TokioExecutor::new());
+    let mut http2 = Builder::new(StreamExecutor);
     http2
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
@@ -37,7 +37,7 @@ pub(crate) fn server(
         // Disable the header table: it only compresses the headers of later calls, and a session is
         // a single call.
         .header_table_size(0);
-    Http2Server::new(http2, routes, tls, stopping)
+    Arc::new(Http2Server::new(http2, routes, tls, stopping))
 }
 
 /// Serves clients, with TLS if configured, until `stopping` is canceled, and then waits for all

@@ -126,14 +126,18 @@ async fn upload_by_signed_url(
     if file.row.is_complete {
         return Ok((StatusCode::FORBIDDEN, [ALLOW_ANY_ORIGIN]));
     }
-    let _transfer = media.start_signed_url_transfer(&signed_url.owner, &connection)?;
-    store_file(media.open_writer(caller, file, 0), body).await?;
+    let transfer = media.start_signed_url_transfer(&signed_url.owner, &connection)?;
+    store_file(media.open_writer(caller, file, 0), &transfer, body).await?;
     Ok((StatusCode::CREATED, [ALLOW_ANY_ORIGIN]))
 }
 
 /// Stores a request body that contains an entire file.
-pub(super) async fn store_file(mut writer: Writer, body: Body) -> Result<(), HttpError> {
-    store_body(&mut writer, body).await?;
+pub(super) async fn store_file(
+    mut writer: Writer,
+    transfer: &Transfer,
+    body: Body,
+) -> Result<(), HttpError> {
+    store_body(&mut writer, transfer, body).await?;
     if !writer.is_complete() {
         return Err(invalid("the body is shorter than the declared size"));
     }
@@ -240,9 +244,9 @@ async fn append(
         )
             .into_response());
     }
-    let _transfer = media.start_transfer(caller.user.to_string(), &connection)?;
+    let transfer = media.start_transfer(caller.user.to_string(), &connection)?;
     let mut writer = media.open_writer(caller, file, stored_bytes);
-    store_body(&mut writer, body).await?;
+    store_body(&mut writer, &transfer, body).await?;
     let offset = writer.offset;
     if writer.is_complete() {
         writer.finish().await?;
@@ -275,7 +279,7 @@ async fn override_method(
 }
 
 /// Stores the request body until it ends or fails.
-async fn store_body(writer: &mut Writer, body: Body) -> Result<(), HttpError> {
+async fn store_body(writer: &mut Writer, transfer: &Transfer, body: Body) -> Result<(), HttpError> {
     let mut body = body.into_data_stream();
     let mut buffer = BytesMut::new();
     let mut received_at = Instant::now();
@@ -284,6 +288,7 @@ async fn store_body(writer: &mut Writer, body: Body) -> Result<(), HttpError> {
         // Bytes received before an error are stored, so that the client need not resend them.
         let is_done = match timeout_at(flush_at, body.next()).await {
             Ok(Some(Ok(bytes))) => {
+                transfer.record_progress(bytes.len());
                 buffer.extend_from_slice(&bytes);
                 received_at = Instant::now();
                 false
@@ -426,9 +431,12 @@ async fn stream_range(
     let media = Arc::clone(media);
     let file = Arc::new(file);
     let transfer = Arc::new(transfer);
-    let reserve = move |number| {
-        let permit = Arc::clone(&transfer).reserve_block();
-        permit.map(move |permit| (number, permit))
+    let reserve = {
+        let transfer = Arc::clone(&transfer);
+        move |number| {
+            let permit = Arc::clone(&transfer).reserve_block();
+            permit.map(move |permit| (number, permit))
+        }
     };
     let read = move |(number, permit): (u64, BlockPermit)| {
         let media = Arc::clone(&media);
@@ -459,6 +467,7 @@ async fn stream_range(
                 return;
             }
         }
+        transfer.flush().await;
     });
     Ok(ReceiverStream::new(receiver))
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use roost_cluster::context::NodeContext;
 use roost_cluster::controller;
 use roost_cluster::controller::Controller;
-use roost_cluster::peer::Links;
+use roost_cluster::peer::{Links, Timeouts};
 use roost_cluster::replica::Replicas;
 use roost_cluster::router::peer_service::PeerService;
 use roost_cluster::router::{Router, files, outbox_relay};
@@ -47,6 +47,8 @@ impl Core {
     ) -> anyhow::Result<Self> {
         let replicas = Replicas::new(Arc::clone(&context), Arc::new(links.clone()));
         let replicas = Arc::new(replicas);
+        let timeouts = Timeouts::new(&context.config.raft);
+        (context.sync_counts.instances).set_peers(&replicas.peers, timeouts);
         let router = Arc::new(Router::new(Arc::clone(&replicas)));
         let service = Arc::new(PeerService(Arc::clone(&router)));
         links.set_local_service(Arc::clone(&service) as Arc<_>);

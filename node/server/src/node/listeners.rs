@@ -159,11 +159,11 @@ impl Listeners {
         let peers = Server::new(
             Arc::clone(bootstrap) as Arc<_>,
             LinkLimits::default(),
+            Timeouts::new(&context.config.raft),
             shutdown.clone(),
         );
         let tls = Arc::clone(&bootstrap.trust.server);
-        let timeouts = Timeouts::new(&context.config.raft);
-        tasks.spawn(peers.clone().run(ports.peer, tls, timeouts));
+        tasks.spawn(peers.clone().run(ports.peer, tls));
 
         let (reporter, health_service) = tonic_health::server::health_reporter();
         report_readiness(&reporter, false).await;

@@ -11,12 +11,13 @@ use roost_proto::accounts::{ListDevicesRequest, RequestPinRequest};
 use roost_proto::v1::Ping;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
-use roost_test_harness::test_cluster::{Setup, TestCluster};
+use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_test_harness::xmpp_client::XmppClient;
 
 use super::raw_clients::{GrpcConnection, frame};
 use super::request_generator::{RequestGenerator, RequestKind};
 use super::{add_users, hello, log_in_xmpp, phone, query, start};
+use crate::STEP_TIMEOUT;
 
 /// Settings that let a test choose its client address, with the default SMS budget.
 pub(super) const BEHIND_PROXY_SETTINGS: &str = r#"
@@ -187,6 +188,42 @@ async fn limits_transfers_per_network_across_all_signed_urls() -> Result<()> {
     }
     downloads.retain(|response| response.status().is_success());
     ensure!(downloads.len() == SHARE, "{} downloads", downloads.len());
+    cluster.tear_down().await
+}
+
+/// Clients at a few addresses take all of a node's memory for transfers, and never read.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn unread_downloads_make_room_for_other_clients() -> Result<()> {
+    const BLOCKS: usize = 32;
+    const FILE_BYTES: usize = 200 << 10;
+    let memory = format!("session.in_flight_bytes_max = {}", 2 * BLOCKS * (256 << 10));
+    let setup = Setup::nodes(1).toml(&format!("{BEHIND_PROXY_SETTINGS}{memory}"));
+    let (cluster, _sms_inbox) = start(setup).await?;
+    let owner = add_users(&cluster, 0..1).await?.remove(0);
+    let (put, get) =
+        request_upload_slot(&mut log_in_xmpp(&cluster, &owner).await?, FILE_BYTES).await?;
+    upload(&cluster, &put, FILE_BYTES).await?;
+    let mut downloads = Vec::new();
+    for number in 1..=10 {
+        let address = cluster.local.node(1).client_address();
+        let stream = super::raw_clients::connect(&cluster, address).await?;
+        let client = GrpcConnection::from_stream(stream, 1).await?;
+        let client = client.with_forwarded_for(&format!("192.0.2.{number}"));
+        let first = client.http("GET", &get, Bytes::new()).await?;
+        ensure!(first.status().is_success(), "client {number}: {first:?}");
+        downloads.push(first);
+        for _ in 0..BLOCKS / 2 {
+            downloads.push(client.http("GET", &get, Bytes::new()).await?);
+        }
+    }
+    downloads.retain(|response| response.status().is_success());
+    let resets = downloads.into_iter().map(async |response| {
+        let mut body = response.into_body();
+        while let Some(Ok(_)) = body.data().await {}
+    });
+    let mut resets: stream::FuturesUnordered<_> = resets.collect();
+    with_timeout(STEP_TIMEOUT, "an evicted download to end", resets.next()).await?;
     cluster.tear_down().await
 }
 

@@ -83,11 +83,12 @@ pub(super) async fn upload_file(
         ..
     } = &caller;
     let owner = identity.user.as_str();
-    let _transfer = media.start_transfer(owner.to_owned(), connection)?;
+    let transfer = media.start_transfer(owner.to_owned(), connection)?;
     let device = caller.accounts().service_device(&identity.user).await?;
     let id = media.begin_service_upload(&device, new_file).await?;
     let file = media.find(identity, owner, &id).await?;
-    if let Err(error) = store_file(media.open_writer(identity.clone(), file, 0), body).await {
+    let writer = media.open_writer(identity.clone(), file, 0);
+    if let Err(error) = store_file(writer, &transfer, body).await {
         // The upload cannot be resumed, so free its quota now instead of after a day.
         media.delete_file(identity, &id).await?;
         return Err(error);

@@ -506,8 +506,14 @@ impl AdmissionPolicy for Bootstrap {
         })
     }
 
+    fn introduce(&self, node: NodeId, requester: Introduction) -> BoxFuture<'_, Introduction> {
+        Box::pin(self.handle_introduction(node, requester))
+    }
+}
+
+impl Bootstrap {
     /// Responds to an introduction. Only cluster members receive the admin token.
-    fn introduce(&self, node: NodeId, requester: Introduction) -> Introduction {
+    async fn handle_introduction(&self, node: NodeId, requester: Introduction) -> Introduction {
         let requester_settings = decision::immutable_settings(&requester);
         let mut introduction = self.introduction();
         introduction.plan = self.plan.borrow().clone();
@@ -523,7 +529,8 @@ impl AdmissionPolicy for Bootstrap {
             *self.newer_peer.lock() = Some(record.peer_address.clone());
         }
         if self.is_member(node) {
-            introduction.is_duplicate = self.instances().is_duplicate(node, requester.instance);
+            let is_duplicate = self.instances().is_duplicate(node, requester.instance);
+            introduction.is_duplicate = is_duplicate.await;
             if !introduction.is_duplicate {
                 introduction.known_sync_count = self.check_sync_count(node, &record);
                 self.record_address(node, record.peer_address);

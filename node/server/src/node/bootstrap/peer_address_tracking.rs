@@ -22,9 +22,9 @@
 //!
 //! # Duplicate nodes
 //!
-//! A peer also reports whether it has links with another process that has this node's id. If that
-//! outlasts the links of a process that has died, this process exits (contract C14). At startup, it
-//! does so before it opens a replica or gives up its store.
+//! A peer also reports whether any node has links with another process that has this node's id. If
+//! that outlasts the links of a process that has died, this process exits (contract C14). At
+//! startup, it does so before it opens a replica or gives up its store.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -113,13 +113,13 @@ impl Bootstrap {
         let responses = responses.iter();
         let responses =
             responses.filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
-        for (address, response) in responses.clone() {
-            decision::check_not_cloned(&self.introduction(), address, response)?;
-            decision::check_not_removed(response)?;
-        }
         if let Some((address, _)) = responses.clone().find(|(_, it)| it.is_duplicate) {
             let error = anyhow::Error::new(DuplicateNode);
             return Err(error.context(format!("rejected by the node at {address}")));
+        }
+        for (address, response) in responses.clone() {
+            decision::check_not_cloned(&self.introduction(), address, response)?;
+            decision::check_not_removed(response)?;
         }
         for (address, response) in responses {
             self.handle_response(address, response)?;

@@ -37,13 +37,10 @@ impl Node {
         let server = Server::new(
             Arc::clone(&bootstrap) as Arc<_>,
             LinkLimits::default(),
+            Timeouts::LOCAL,
             bootstrap.context.shutdown.clone(),
         );
-        tokio::spawn(server.run(
-            listener,
-            Arc::clone(&bootstrap.trust.server),
-            Timeouts::LOCAL,
-        ));
+        tokio::spawn(server.run(listener, Arc::clone(&bootstrap.trust.server)));
         Self {
             bootstrap,
             address: config.listen.peer.to_string(),
