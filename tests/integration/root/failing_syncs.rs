@@ -252,6 +252,9 @@ async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
         Ok((cluster.metric(leader, STALLS_METRIC).await? > before).then_some(()))
     })
     .await?;
+    // `ok-to-stop` would otherwise count on this node.
+    let readiness = cluster.local.node(leader).get("/readyz").await?;
+    ensure!(readiness.body.contains("has stalled"), "{readiness:?}");
     let new_leader = fixture.cluster.leader_of(BOB).await?;
     ensure!(
         new_leader != leader,

@@ -331,3 +331,36 @@ fn is_cluster_object(path: &[String]) -> bool {
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use object_store::memory::InMemory;
+    use object_store::throttle::{ThrottleConfig, ThrottledStore};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn read_fails_if_the_bucket_is_silent_but_not_if_it_is_slow() {
+        let id = BlobId::parse(&"a".repeat(32)).unwrap();
+        for (response_s, body_s, is_read) in [(25, 25, true), (99, 0, false), (0, 99, false)] {
+            let config = ThrottleConfig {
+                wait_get_per_call: Duration::from_secs(response_s),
+                wait_get_per_byte: Duration::from_secs(body_s),
+                ..ThrottleConfig::default()
+            };
+            let bucket = Bucket {
+                store: Arc::new(ThrottledStore::new(InMemory::new(), config)),
+                prefix: "media".into(),
+            };
+            bucket
+                .store
+                .put(&bucket.path(id), "x".into())
+                .await
+                .unwrap();
+            let expected = is_read.then(|| Bytes::from("x"));
+            assert_eq!(bucket.read_block(id, 0).await, expected);
+        }
+    }
+}

@@ -89,10 +89,10 @@ fn record_disk_space(context: &NodeContext, space: &DiskSpace) {
             "free disk space crossed the reserve threshold"
         );
     }
-    let warning = context.space.is_full().then(|| {
+    let warning = context.space.is_full().then_some(
         "the disk is nearly full, so this node's replicas have stopped storing new messages; \
-         free up space or expand the volume"
-    });
+         free up space or expand the volume",
+    );
     (context.health).set_warning("full disk", warning.map(str::to_owned));
     metrics::DISK_FREE_BYTES
         .handle()

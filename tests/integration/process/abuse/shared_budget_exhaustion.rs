@@ -198,7 +198,7 @@ async fn unread_downloads_make_room_for_other_clients() -> Result<()> {
     const BLOCKS: usize = 32;
     const FILE_BYTES: usize = 200 << 10;
     let memory = format!("session.in_flight_bytes_max = {}", 2 * BLOCKS * (256 << 10));
-    let setup = Setup::nodes(1).toml(&format!("{BEHIND_PROXY_SETTINGS}{memory}"));
+    let setup = Setup::nodes(1).toml(format!("{BEHIND_PROXY_SETTINGS}{memory}"));
     let (cluster, _sms_inbox) = start(setup).await?;
     let owner = add_users(&cluster, 0..1).await?.remove(0);
     let (put, get) =
