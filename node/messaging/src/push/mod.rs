@@ -5,6 +5,7 @@
 //! cluster. This module never logs user ids or tokens.
 
 mod apns;
+mod circuit_breaker;
 mod fcm;
 mod jwt;
 #[cfg(test)]
@@ -42,6 +43,8 @@ enum Error {
     NotConfigured,
     #[error("the push service did not respond")]
     NoResponse(#[source] reqwest::Error),
+    #[error("the push service has not responded to other requests")]
+    Silent,
     #[error("the push service returned {status}")]
     Rejected { status: StatusCode },
     #[error("the push service no longer recognizes the token")]

@@ -8,6 +8,7 @@ use roost_base::config::{Push, is_loopback};
 use roost_proto::storage::PushKind;
 use serde_json::json;
 
+use super::circuit_breaker::CircuitBreaker;
 use super::jwt::SigningKey;
 use super::{Error, Notification, send_request};
 use crate::jobs::http_client::{Client, SetupError, client};
@@ -20,6 +21,8 @@ pub(super) struct WebPush {
     key: SigningKey,
     contact: String,
     hosts: Vec<String>,
+    /// One for each of `hosts`. The browsers' vendors fail independently, but share a worker.
+    breakers: Vec<CircuitBreaker>,
 }
 
 impl WebPush {
@@ -33,6 +36,7 @@ impl WebPush {
             key: SigningKey::read_ec(setting, &settings.web_key_file)?,
             contact: settings.web_contact.clone(),
             hosts: settings.web_hosts.clone(),
+            breakers: Vec::from_iter(settings.web_hosts.iter().map(|_| CircuitBreaker::new())),
         }))
     }
 
@@ -40,7 +44,7 @@ impl WebPush {
         // The client chose this URL. Only allowlisted hosts are accepted, because any other host
         // could be inside the cluster's own network.
         let endpoint = allowed_endpoint(&self.hosts, &notification.target.token);
-        let endpoint = endpoint.ok_or(Error::NotConfigured)?;
+        let (endpoint, vendor) = endpoint.ok_or(Error::NotConfigured)?;
         let urgency = match notification.kind {
             PushKind::Call => "high",
             PushKind::Alert => "normal",
@@ -58,7 +62,10 @@ impl WebPush {
             .header("Urgency", urgency)
             // A newer notification replaces one that has not been delivered yet.
             .header("Topic", "messages");
-        match send_request(&self.http, request).await {
+        match self.breakers[vendor]
+            .run(send_request(&self.http, request))
+            .await
+        {
             Err(Error::Rejected { status }) if status == StatusCode::NOT_FOUND => {
                 Err(Error::InvalidToken)
             }
@@ -81,15 +88,17 @@ impl WebPush {
     }
 }
 
-/// Returns a subscription's endpoint URL if its host is one of `hosts`. `*.push.example` matches
-/// every host with that suffix.
-pub(super) fn allowed_endpoint(hosts: &[String], token: &str) -> Option<Url> {
+/// Returns a subscription's endpoint URL if its host is one of `hosts`, and the index of that host.
+/// `*.push.example` matches every host with that suffix.
+pub(super) fn allowed_endpoint(hosts: &[String], token: &str) -> Option<(Url, usize)> {
     let url = Url::parse(token).ok()?;
     let host = url.host_str()?;
-    let is_allowed = hosts.iter().any(|allowed| match allowed.strip_prefix('*') {
-        Some(suffix) => host.ends_with(suffix),
-        None => host == allowed,
-    });
+    let index = hosts
+        .iter()
+        .position(|allowed| match allowed.strip_prefix('*') {
+            Some(suffix) => host.ends_with(suffix),
+            None => host == allowed,
+        })?;
     let is_encrypted = url.scheme() == "https" || is_loopback(&url);
-    (is_allowed && is_encrypted).then_some(url)
+    is_encrypted.then_some((url, index))
 }
