@@ -10,16 +10,28 @@ use super::{Session, Sms, SmsProvider, Storage, Web};
 const WRITE_BUFFER_BYTES_MAX: u64 = 128 << 20;
 
 impl Session {
-    /// Memory for entries that clients have not acknowledged: half of `in_flight_bytes_max`.
+    /// Memory for entries that clients have not acknowledged: 3/8 of `in_flight_bytes_max`.
     #[must_use]
     pub fn delivery_bytes_max(&self) -> u64 {
-        self.in_flight_bytes_max / 2
+        self.in_flight_bytes_max / 8 * 3
     }
 
-    /// Memory for uploads and downloads: the remainder of `in_flight_bytes_max`.
+    /// Memory for messages that have not been accepted yet: 1/8 of `in_flight_bytes_max`.
+    #[must_use]
+    pub fn send_bytes_max(&self) -> u64 {
+        self.in_flight_bytes_max / 8
+    }
+
+    /// Bytes that one HTTP/2 stream may buffer while the node is not reading it.
+    #[must_use]
+    pub fn stream_window_bytes(&self) -> u32 {
+        (self.in_flight_bytes_max / 512).clamp(64 << 10, 1 << 20) as u32
+    }
+
+    /// Memory for uploads and downloads: half of `in_flight_bytes_max`.
     #[must_use]
     pub fn transfer_bytes_max(&self) -> u64 {
-        self.in_flight_bytes_max - self.delivery_bytes_max()
+        self.in_flight_bytes_max / 2
     }
 }
 

@@ -362,8 +362,9 @@ section! {
         /// memory available to the process, at 56 KiB each.
         sessions_max: usize = memory_defaults::session_capacity(), within 1..=10_000_000;
         /// Memory for data on its way to or from this node's clients. One half is for messages that
-        /// are not acknowledged yet; when it is scarce, clients take turns. The other half is for
-        /// file transfers; when it is used up, new ones get the retryable error `OVERLOADED`.
+        /// are not accepted or not acknowledged yet; when it is scarce, clients take turns. The
+        /// other half is for file transfers; when it is used up, new ones get the retryable error
+        /// `OVERLOADED`.
         in_flight_bytes_max: u64 = memory_defaults::in_flight_bytes(), within 8 * MIB..=1024 * GIB;
         /// Maximum number of messages per second that one user may send across all sessions and
         /// nodes, with a burst of ten times that number. Further sends fail with the retryable

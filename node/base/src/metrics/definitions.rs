@@ -112,8 +112,11 @@ metrics! {
     Gauge WINDOW_BYTES = "roost_session_window_bytes", Bytes;
         "Unacknowledged bytes sent to clients, bounded by 4 MiB per session."
     Gauge BORROWED_BYTES = "roost_session_borrowed_bytes", Bytes;
-        "Memory that sessions have borrowed for entries in flight, bounded by half of \
+        "Memory that sessions have borrowed for entries in flight, bounded by 3/8 of \
          session.in_flight_bytes_max."
+    Gauge SENDING_BYTES = "roost_session_sending_bytes", Bytes;
+        "Memory for messages that await a response. Above 1/8 of session.in_flight_bytes_max, \
+         the node stops reading from the sessions that hold it."
     Gauge WAITING_SESSIONS = "roost_session_waiting_sessions", Count;
         "Sessions that are waiting for memory for their next entry, bounded by \
          session.sessions_max."

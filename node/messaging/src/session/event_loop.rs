@@ -75,8 +75,9 @@ impl<'a> Session<'a> {
         S: Stream<Item = Result<ClientFrame, FrameReadError>> + Unpin,
     {
         loop {
+            let may_read = self.sends.has_memory();
             let response = tokio::select! {
-                frame = next_frame(incoming, &mut self.read_pause) => match frame {
+                frame = next_frame(incoming, &mut self.read_pause), if may_read => match frame {
                     Some(Ok(frame)) => match self.on_frame(frame) {
                         Ok(response) => response,
                         Err(goodbye) => return self.close(goodbye),

@@ -18,6 +18,7 @@ mod handshake;
 mod outgoing;
 mod rebalance;
 mod receive;
+mod send_budget;
 mod sends;
 mod session_limit;
 mod window;
@@ -45,6 +46,7 @@ use roost_cluster::router::{Router, client_errors};
 use roost_proto::storage::{NodeRecord, Outcome, Proposal};
 use roost_proto::v1::server_frame::Frame as Out;
 use roost_proto::v1::{ClientFrame, Code, Goodbye};
+use send_budget::SendBudget;
 use session_limit::{OpenSessions, SessionPermit};
 use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
@@ -101,6 +103,7 @@ struct SessionSettings {
     sessions_max: usize,
     queue: config::Queue,
     delivery_budget: Arc<DeliveryBudget>,
+    send_budget: Arc<SendBudget>,
     /// [`IN_FLIGHT_MAX`]; lower in tests.
     in_flight_max: u32,
     /// [`CONVERSATION_IN_FLIGHT_MAX`]; lower in tests.
@@ -116,6 +119,7 @@ impl SessionSettings {
             sessions_max: config.session.sessions_max,
             queue: config.queue.clone(),
             delivery_budget: DeliveryBudget::new(config.session.delivery_bytes_max()),
+            send_budget: SendBudget::new(config.session.send_bytes_max()),
             in_flight_max: IN_FLIGHT_MAX,
             conversation_in_flight_max: CONVERSATION_IN_FLIGHT_MAX,
             request_timeout,

@@ -372,7 +372,7 @@ async fn session_that_acks_too_slowly_is_evicted_only_if_others_need_its_memory(
     const BODY_BYTES: usize = 60_000;
     let peers = Arc::new(MockPeers::new(|_, _| None).with_attachments());
     let mut config = Config::default();
-    config.session.in_flight_bytes_max = 2 * BODY_BYTES as u64;
+    config.session.in_flight_bytes_max = 3 * BODY_BYTES as u64;
     let context = context(router(&peers), "bob", 1, config);
     let needs_memory = async || {
         let mut receive = ReceiveState::new(Arc::clone(&context), mode(false, 9, 1 << 20));

@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Origin;
 use super::SessionContext;
+use super::send_budget::Charge;
 
 const ITEMS_PER_BATCH: usize = 128;
 /// Maximum length of `Send.excluded`.
@@ -44,6 +45,8 @@ pub(super) struct Sends {
     conversations: BTreeMap<UserId, Conversation>,
     batches: FuturesUnordered<BoxFuture<'static, BatchResult>>,
     in_flight: usize,
+    /// Total of the messages' charges.
+    in_flight_bytes: u64,
     /// Number of in-flight messages per shard. Shards with no messages in flight are omitted.
     in_flight_by_shard: BTreeMap<ShardId, usize>,
     /// Timer for the periodic check for unresponsive shards. It is created lazily, the first time
@@ -68,6 +71,7 @@ struct QueuedSend {
     item: SendItem,
     received_at: Instant,
     violation: Option<Invalid>,
+    charge: Charge,
 }
 
 /// The state retained for a message while its batch is in flight.
@@ -76,6 +80,7 @@ struct InFlightSend {
     received_at: Instant,
     /// The reason why the shard will reject the message. The shard knows only the error code.
     violation: Option<Invalid>,
+    charge: Charge,
 }
 
 struct BatchResult {
@@ -104,6 +109,7 @@ impl Sends {
             conversations: BTreeMap::new(),
             batches: FuturesUnordered::new(),
             in_flight: 0,
+            in_flight_bytes: 0,
             in_flight_by_shard: BTreeMap::new(),
             shed_timer: None,
         }
@@ -117,6 +123,7 @@ impl Sends {
         };
         let queued = self.prepare(send);
         self.in_flight += 1;
+        self.in_flight_bytes += queued.charge.bytes;
         *self.in_flight_by_shard.entry(shard).or_default() += 1;
         metrics::IN_FLIGHT_SENDS.handle().increment(1.0);
         let conversation = self.conversations.entry(to.clone());
@@ -168,6 +175,7 @@ impl Sends {
                     id: queued.item.id,
                     received_at: queued.received_at,
                     violation: queued.violation,
+                    charge: queued.charge,
                 }));
             }
             let reject =
@@ -176,6 +184,7 @@ impl Sends {
         });
         conversation.in_flight -= sent.len();
         self.in_flight -= sent.len();
+        self.in_flight_bytes -= sent.iter().map(|it| it.charge.bytes).sum::<u64>();
         if let Some(shard_in_flight) = self.in_flight_by_shard.get_mut(&conversation.shard) {
             *shard_in_flight -= sent.len();
             if *shard_in_flight == 0 {
@@ -226,6 +235,12 @@ impl Sends {
         in_flight >= self.shard_share() && self.context.router.placement().shards > 1
     }
 
+    /// Whether the node has memory for another message. If not, a batch is in flight.
+    pub(super) fn has_memory(&self) -> bool {
+        let budget = &self.context.settings.send_budget;
+        budget.allows_reading(self.in_flight_bytes)
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.batches.is_empty()
     }
@@ -260,6 +275,7 @@ impl Sends {
                 id: next.item.id.clone(),
                 received_at: next.received_at,
                 violation: next.violation,
+                charge: next.charge,
             });
             items.push(next.item);
         }
@@ -356,6 +372,7 @@ impl Sends {
     /// flagged here, and rejected when the command is applied. That way the permanent rejection is
     /// recorded and consumes its position, so that later messages can be accepted.
     fn prepare(&self, send: Send) -> QueuedSend {
+        let charge = self.context.settings.send_budget.charge(send.encoded_len());
         let queue = &self.context.settings.queue;
         let validation = validate(&send, queue.ttl_max_ms);
         let rejection = match validation {
@@ -375,6 +392,7 @@ impl Sends {
         QueuedSend {
             received_at: Instant::now(),
             violation,
+            charge,
             item: SendItem {
                 producer_id: send.producer_id,
                 position: send.position,

@@ -17,6 +17,7 @@ use roost_state::shard::too_many_lookups;
 
 use super::*;
 use crate::session::SessionSettings;
+use crate::session::send_budget::SendBudget;
 use crate::session::tests::context;
 
 /// Returns a cluster that accepts every message.
@@ -99,6 +100,28 @@ fn batches(peers: &MockPeers) -> Vec<(String, Vec<String>)> {
         other => panic!("expected a Send command, got {other:?}"),
     });
     batches.collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_sessions_that_hold_the_used_up_budget_stop_reading() {
+    let budget = SendBudget::new(50_000);
+    let [mut heavy, mut light] = [(); 2].map(|()| {
+        let mut sends = sends(&accepting_cluster());
+        settings(&mut sends).send_budget = Arc::clone(&budget);
+        sends
+    });
+    for (position, has_memory) in [(1, true), (2, false)] {
+        let body = vec![0; 30_000].into();
+        let large = Send {
+            body,
+            ..send("user.bob", position)
+        };
+        assert_eq!((heavy.push(large), heavy.has_memory()), (None, has_memory));
+    }
+    assert_eq!(light.push(send("user.bob", 1)), None);
+    assert!(light.has_memory());
+    heavy.next().await;
+    assert!(heavy.has_memory());
 }
 
 fn rejection_code(response: Option<SendResponse>) -> Code {

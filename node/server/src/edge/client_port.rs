@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use hyper::server::conn::http2::Builder;
 use hyper_util::rt::TokioTimer;
+use roost_base::config;
 use roost_cluster::listener::http2::{Http2Server, StreamExecutor};
 use roost_cluster::listener::{KEEP_ALIVE_INTERVAL, Listener};
 use rustls::ServerConfig;
@@ -25,6 +26,7 @@ pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Returns the server for native clients, which the web port also uses.
 pub(crate) fn server(
     routes: Routes,
+    settings: &config::Session,
     tls: Option<Arc<ServerConfig>>,
     stopping: CancellationToken,
 ) -> Arc<Http2Server> {
@@ -34,22 +36,21 @@ pub(crate) fn server(
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .max_concurrent_streams(STREAMS_MAX)
+        .initial_stream_window_size(settings.stream_window_bytes())
         // Disable the header table: it only compresses the headers of later calls, and a session is
         // a single call.
         .header_table_size(0);
     Arc::new(Http2Server::new(http2, routes, tls, stopping))
 }
 
-/// Serves clients, with TLS if configured, until `stopping` is canceled, and then waits for all
+/// Serves clients until `stopping` is canceled, and then waits for all
 /// open calls to finish.
 pub(crate) async fn serve(
     listener: Listener,
-    routes: Routes,
-    tls: Option<Arc<ServerConfig>>,
+    http2: Arc<Http2Server>,
     stopping: CancellationToken,
 ) {
     let accept_stop = stopping.child_token();
-    let http2 = server(routes, tls, stopping);
     let connections = TaskTracker::new();
     let tasks = connections.clone();
     let stop = accept_stop.clone();
@@ -114,7 +115,8 @@ mod tests {
             Ok(request)
         };
         let routes = Routes::new(InterceptedService::new(health, log_in));
-        let server_task = tokio::spawn(serve(listener, routes, None, stopping.clone()));
+        let http2 = super::server(routes, &config::Session::default(), None, stopping.clone());
+        let server_task = tokio::spawn(serve(listener, http2, stopping.clone()));
 
         let channel = Endpoint::from_shared(server).unwrap().connect().await;
         let mut client = HealthClient::new(channel.unwrap());

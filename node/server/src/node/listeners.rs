@@ -176,21 +176,16 @@ impl Listeners {
         let auditor = Auditor::start(Arc::clone(&service_handle));
         let admin_routes = admin_routes(&service_handle, auditor.clone(), health_service.clone());
         let routes = client_routes(&service_handle, health_service);
-        let native = client_port::server(routes.clone(), None, shutdown.clone());
-        let context = Arc::clone(context);
+        let http2 = |routes, tls| {
+            client_port::server(routes, &context.config.session, tls, shutdown.clone())
+        };
+        let native = http2(routes.clone(), None);
         let tls = certificate.map(|certificate| certificate.server_config(&["h2"]));
-        if let Some(port) = ports.canary {
-            tasks.spawn(client_port::serve(
-                port,
-                routes.clone(),
-                tls.clone(),
-                shutdown.clone(),
-            ));
+        let clients = http2(routes, tls);
+        for port in ports.canary.into_iter().chain([ports.client]) {
+            let clients = Arc::clone(&clients);
+            tasks.spawn(client_port::serve(port, clients, shutdown.clone()));
         }
-        tasks.spawn(async move {
-            let stopping = context.shutdown.clone();
-            client_port::serve(ports.client, routes, tls, stopping).await;
-        });
 
         let tls = |protocol| certificate.map(|certificate| certificate.server_config(&[protocol]));
         let xmpp = XmppServer::new(Arc::clone(&service_handle));
@@ -216,7 +211,7 @@ impl Listeners {
             stopping,
         ));
 
-        let admin = client_port::serve(ports.admin, admin_routes, None, shutdown.clone());
+        let admin = client_port::serve(ports.admin, http2(admin_routes, None), shutdown.clone());
         tasks.spawn(admin);
 
         ports
