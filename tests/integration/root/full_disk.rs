@@ -213,6 +213,13 @@ async fn follower_does_not_fill_a_smaller_disk() -> Result<()> {
         Ok(warnings.find(|warning| warning.contains("stopped storing")))
     })
     .await?;
+    // `ok-to-stop` would otherwise count on this node.
+    poll_until(STEP_TIMEOUT, "the small node to be unready", async || {
+        fixture.send(1).await?;
+        let readiness = fixture.cluster.local.node(small_node).get("/readyz");
+        Ok(readiness.await?.body.contains("catching up").then_some(()))
+    })
+    .await?;
 
     fixture.disk(small_node).free()?;
     // With another node killed, the small node is needed for a quorum.

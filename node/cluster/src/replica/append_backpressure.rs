@@ -19,7 +19,7 @@ use crate::space::RETRY_INTERVAL;
 const SPACE_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of entries by which a replica on a full disk may lag and still follow a shard that
 /// rejects messages.
-const FULL_DISK_LAG_MAX: u64 = 16;
+pub(super) const FULL_DISK_LAG_MAX: u64 = 16;
 
 impl Replicas {
     /// Waits until `replica` may store the entries in `request`, if it has any.

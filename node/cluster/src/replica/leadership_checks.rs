@@ -155,6 +155,13 @@ impl Replica {
         2 * low_disk_nodes.count() < nodes.len()
     }
 
+    /// Whether another voter's node reports that its disk is below the reserve.
+    #[must_use]
+    pub fn has_peer_with_low_disk(&self) -> bool {
+        let nodes = self.group.leader_info().borrow().voting_nodes();
+        (nodes.iter()).any(|node| self.peer_health.is_disk_low(*node))
+    }
+
     /// Returns [`Error::NotLeader`] until agreed time has matched the wall clock, so that the
     /// router retries time-dependent requests.
     pub(super) fn check_clock_settled(&self) -> Result<(), Error> {

@@ -7,8 +7,12 @@ use roost_base::failure_detector::{NO_MAJORITY_MAX, PartitionDetector};
 use roost_base::metrics;
 use tokio::sync::watch;
 
+use super::append_backpressure::FULL_DISK_LAG_MAX;
 use super::{Replica, Replicas};
 use crate::raft::Role;
+
+/// Maximum number of entries by which a ready replica may lag, unless its disk is low.
+const LAG_MAX: u64 = 1_000;
 
 /// The faults found by this node's last self-check.
 #[derive(Default)]
@@ -116,13 +120,16 @@ impl Replicas {
             .iter()
             .filter(|replica| !replica.group().is_quiesced())
             .filter(|replica| !placement.is_incoming_replica(replica.shard(), replica.id()));
-        established_replicas.try_for_each(|replica| check_replica_ready(replica))
+        let lag_max = if self.context.health.disk_low() {
+            FULL_DISK_LAG_MAX
+        } else {
+            LAG_MAX
+        };
+        established_replicas.try_for_each(|replica| check_replica_ready(replica, lag_max))
     }
 }
 
-fn check_replica_ready(replica: &Replica) -> Result<(), String> {
-    /// Maximum number of entries by which a ready replica may lag.
-    const LAG_MAX: u64 = 1_000;
+fn check_replica_ready(replica: &Replica, lag_max: u64) -> Result<(), String> {
     let shard = replica.shard();
     let group = replica.group();
     let lag = group.lag_entries();
@@ -138,7 +145,7 @@ fn check_replica_ready(replica: &Replica) -> Result<(), String> {
         )
     } else {
         match lag {
-            Some(0..=LAG_MAX) => return Ok(()),
+            Some(lag) if lag <= lag_max => return Ok(()),
             _ if group.time_since_contact() > NO_MAJORITY_MAX => return Ok(()),
             None => {
                 format!("the replica of shard {shard} has not been contacted by its leader yet")

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use roost_base::logging::Throttle;
 use roost_base::metrics;
 use roost_base::metrics::{Exposition, UPKEEP_INTERVAL};
 use roost_cluster::context::NodeContext;
@@ -11,10 +12,17 @@ use roost_cluster::replica::Replicas;
 use roost_cluster::rocks::{DiskSpace, disk_space};
 use roost_cluster::syncer::Stats;
 use roost_state::storage::Store;
-use tokio::time::{Interval, MissedTickBehavior};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// Interval between disk and store health checks.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks of the free space. The reserve must last this long at full load.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Time without a sync after which the node tests its disk with one.
+const IDLE_SYNC_INTERVAL: Duration = Duration::from_secs(3);
+/// Maximum age of log entries while another node's disk is low. A replica that has stopped storing
+/// entries needs a snapshot, because the entries that filled its disk precede their acks.
+const LOW_DISK_LOG_RETENTION_MAX: Duration = Duration::from_secs(20);
 /// Number of log purges within [`log_retention`](roost_base::config::Storage::log_retention).
 const LOG_PURGES_PER_RETENTION: u32 = 8;
 /// Maximum interval between log purges, which limits how far the logs can exceed their size limit.
@@ -25,6 +33,7 @@ pub(crate) fn start(replicas: &Arc<Replicas>) {
     let context = &replicas.context;
     context.spawn(send_heartbeats(Arc::clone(replicas)));
     context.spawn(monitor_disk(Arc::clone(replicas)));
+    context.spawn(monitor_free_space(Arc::clone(context)));
     context.spawn(record_store_metrics(Arc::clone(&context.store)));
     context.spawn(purge_logs(Arc::clone(replicas)));
     context.spawn(super::purges::run(Arc::clone(replicas)));
@@ -57,19 +66,40 @@ async fn monitor_disk(replicas: Arc<Replicas>) {
     let context = &replicas.context;
     let mut interval = ticker(DISK_CHECK_INTERVAL);
     let mut previous_stats = context.syncer.stats();
+    let mut synced_at = Instant::now();
     loop {
         interval.tick().await;
-        match disk_space(&context.config.data_dir) {
-            Ok(space) => record_disk_space(context, &space),
-            Err(error) => tracing::warn!(%error, "failed to read the free disk space"),
-        }
         let current_stats = context.syncer.stats();
+        // An idle node would otherwise not notice that its disk hangs, and count as a replica.
+        if current_stats.syncs != previous_stats.syncs {
+            synced_at = Instant::now();
+        } else if synced_at.elapsed() >= IDLE_SYNC_INTERVAL {
+            synced_at = Instant::now();
+            if context.syncer.outstanding_since().is_none() {
+                context.syncer.request(Box::new(|| ()));
+            }
+        }
         record_sync_metrics(&previous_stats, &current_stats);
         previous_stats = current_stats;
         metrics::PENDING_SYNCS
             .handle()
             .set(context.syncer.pending_requests() as f64);
         replicas.update_metrics();
+    }
+}
+
+async fn monitor_free_space(context: Arc<NodeContext>) {
+    static FAILURE_LOG: Throttle = Throttle::new();
+    let mut interval = ticker(SPACE_CHECK_INTERVAL);
+    loop {
+        interval.tick().await;
+        match disk_space(&context.config.data_dir) {
+            Ok(space) => record_disk_space(&context, &space),
+            Err(error) if FAILURE_LOG.record().is_some() => {
+                tracing::warn!(%error, "failed to read the free disk space");
+            }
+            Err(_) => {}
+        }
     }
 }
 
@@ -145,10 +175,15 @@ async fn purge_logs(replicas: Arc<Replicas>) {
         let bytes_max = bytes_max.min(replicas.context.space.log_bytes_max());
         let bytes = per_log_limit(lengths.collect(), bytes_max);
         for replica in all_replicas {
+            let age_max = if replica.has_peer_with_low_disk() {
+                retention.min(LOW_DISK_LOG_RETENTION_MAX)
+            } else {
+                retention
+            };
             if let Err(error) = replica
                 .group()
                 .enforce_retention(LogRetention {
-                    age_max: retention,
+                    age_max,
                     bytes_max: bytes,
                 })
                 .await

@@ -110,15 +110,24 @@ async fn wait_until_space_is_needed(replicas: &Replicas) {
     loop {
         sleep(2 * POLL_INTERVAL).await;
         let pressure = context.space.pressure();
+        let is_for_peer = pressure == Pressure::None
+            && started_at.elapsed() >= SHORTAGE_INTERVAL
+            && replicas.all().iter().any(|it| it.has_peer_with_low_disk());
         // A checkpoint keeps the old files, so a purge would take space instead of freeing it.
-        if pressure == Pressure::None || !replicas.checkpoints.is_empty() {
+        if pressure == Pressure::None && !is_for_peer || !replicas.checkpoints.is_empty() {
             continue;
         }
         if pressure == Pressure::Short && started_at.elapsed() >= SHORTAGE_INTERVAL {
             return;
         }
         let (store, path) = (Arc::clone(&context.store), context.config.data_dir.clone());
+        let all_replicas = replicas.all();
         let is_worthwhile = spawn_blocking(move || {
+            // The size that a snapshot announces includes the rows that await a purge.
+            if is_for_peer {
+                let sizes = all_replicas.iter().map(|it| it.group().view().size());
+                return store.purgeable_bytes() > sizes.sum::<u64>() / 2;
+            }
             let bytes_min = disk_space(&path).map(|it| it.total_bytes / EARLY_PURGE_DISK_FRACTION);
             bytes_min.is_ok_and(|bytes_min| store.purgeable_bytes() >= bytes_min)
         });
