@@ -6,13 +6,13 @@
 //! Each session owns [`OWN_BYTES`], so short messages never wait for other sessions. For more, it
 //! borrows from the budget. The more sessions borrow, the smaller their shares become, down to one
 //! entry at a time in FIFO order. A session repays its loan as its client acknowledges entries,
-//! and is evicted if it does not while others are waiting.
+//! and is evicted if it does not while others are waiting. Sessions that acknowledge slowly then
+//! share half of the budget, so that the others need not queue behind them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use roost_base::metrics;
 use roost_proto::peer::MemoryReturned;
@@ -29,10 +29,19 @@ const SHARES_PER_BORROWER: u64 = 4;
 /// Interval at which a session that has a loan checks whether it still needs it.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Time until an ack above which a session counts as slow.
+const SLOW_ACK_TIME: Duration = Duration::from_secs(2);
+
+/// Permits of the budget and, for a slow session, of its slow half.
+type Permits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
+
 /// A node's budget.
 pub(super) struct DeliveryBudget {
     /// One permit for each free byte.
     free: Arc<Semaphore>,
+    /// One permit for each byte that slow sessions may still wait for.
+    slow_half: Arc<Semaphore>,
+    slow_half_bytes: u64,
     /// Number of sessions that have a loan or are waiting for one.
     borrowers: AtomicU64,
     waiters: AtomicU64,
@@ -43,6 +52,8 @@ impl DeliveryBudget {
     pub(super) fn new(bytes: u64) -> Arc<Self> {
         Arc::new(Self {
             free: Arc::new(Semaphore::new(bytes as usize)),
+            slow_half: Arc::new(Semaphore::new(bytes as usize / 2)),
+            slow_half_bytes: bytes / 2,
             borrowers: AtomicU64::new(0),
             waiters: AtomicU64::new(0),
         })
@@ -64,6 +75,8 @@ pub(super) struct Allowance {
     unacknowledged: u64,
     /// Size of the entry that the leader cannot push, or 0.
     needed: u64,
+    /// Whether the client's last ack was slow.
+    is_slow: bool,
     /// Boxed, because most sessions have none.
     loan: Option<Box<Loan>>,
 }
@@ -71,9 +84,11 @@ pub(super) struct Allowance {
 struct Loan {
     budget: Arc<DeliveryBudget>,
     permit: Option<OwnedSemaphorePermit>,
+    /// The loan's part of the slow half, if it had to wait for that.
+    slow_permit: Option<OwnedSemaphorePermit>,
     /// The session's place in the queue for the budget. It holds no permit while it waits, so
     /// waiters cannot block each other.
-    waiter: Option<BoxFuture<'static, Option<OwnedSemaphorePermit>>>,
+    waiter: Option<BoxFuture<'static, Option<Permits>>>,
     review_at: Instant,
     /// Whether the leader has pushed or requested anything since the last review.
     was_used: bool,
@@ -89,6 +104,7 @@ impl Allowance {
             granted: 0,
             unacknowledged: 0,
             needed: 0,
+            is_slow: false,
             loan: None,
         }
     }
@@ -109,7 +125,9 @@ impl Allowance {
         }
     }
 
-    pub(super) fn record_ack(&mut self, bytes: u64) {
+    /// Records an ack of `bytes`, the oldest of which were sent `delay` ago.
+    pub(super) fn record_ack(&mut self, bytes: u64, delay: Duration) {
+        self.is_slow = delay > SLOW_ACK_TIME;
         self.unacknowledged -= bytes;
         // The next entry must queue behind those of other sessions.
         let committed = self.committed();
@@ -200,10 +218,10 @@ impl Allowance {
             loan.stop_waiting();
             loan.try_resize(share.max(committed));
         } else if loan.waiter.is_none()
-            && !loan.try_resize(share.max(required))
-            && !loan.try_resize(required)
+            && (self.is_slow && self.budget.has_waiters()
+                || !loan.try_resize(share.max(required)) && !loan.try_resize(required))
         {
-            loan.wait_for(required);
+            loan.wait_for(required, self.is_slow);
         }
         if loan.bytes() == 0 && self.needed == 0 {
             self.loan = None;
@@ -217,6 +235,7 @@ impl Loan {
         Box::new(Self {
             budget: Arc::clone(budget),
             permit: None,
+            slow_permit: None,
             waiter: None,
             review_at: Instant::now() + REVIEW_INTERVAL,
             was_used: false,
@@ -237,6 +256,7 @@ impl Loan {
     /// Borrows or repays the difference to `bytes`. Returns false if the budget lacks it.
     fn try_resize(&mut self, bytes: u64) -> bool {
         let current = self.bytes();
+        self.slow_permit.take_if(|_| bytes == 0);
         if bytes > current {
             let free = Arc::clone(&self.budget.free);
             let permit = free.try_acquire_many_owned((bytes - current) as u32);
@@ -257,10 +277,19 @@ impl Loan {
         }
     }
 
-    fn wait_for(&mut self, bytes: u64) {
+    fn wait_for(&mut self, bytes: u64, is_slow: bool) {
         self.try_resize(0);
-        let permit = Arc::clone(&self.budget.free).acquire_many_owned(bytes as u32);
-        self.waiter = Some(permit.map(Result::ok).boxed());
+        let budget = Arc::clone(&self.budget);
+        let acquire =
+            |from: &Arc<Semaphore>, bytes| Arc::clone(from).acquire_many_owned(bytes as u32);
+        self.waiter = Some(Box::pin(async move {
+            let mut slow_permit = None;
+            if is_slow {
+                let bytes = bytes.min(budget.slow_half_bytes);
+                slow_permit = Some(acquire(&budget.slow_half, bytes).await.ok()?);
+            }
+            Some((acquire(&budget.free, bytes).await.ok()?, slow_permit))
+        }));
         self.budget.waiters.fetch_add(1, Ordering::Relaxed);
         metrics::WAITING_SESSIONS.handle().increment(1.0);
     }
@@ -273,10 +302,11 @@ impl Loan {
     }
 
     async fn acquire(&mut self) {
-        // The semaphore is never closed.
+        // The semaphores are never closed.
         if let Some(waiter) = &mut self.waiter
-            && let Some(permit) = waiter.await
+            && let Some((permit, slow_permit)) = waiter.await
         {
+            self.slow_permit = slow_permit;
             self.add(permit);
         }
         self.stop_waiting();
@@ -355,12 +385,26 @@ mod tests {
                     allowance.record_return(MemoryReturned { bytes, needed_bytes: 0 });
                 },
                 () = sleep_until(ack_at), if !unacknowledged.is_empty() => {
-                    allowance.record_ack(unacknowledged.pop_front().unwrap_or_default());
+                    allowance.record_ack(unacknowledged.pop_front().unwrap_or_default(), ack_delay);
                     (last_ack_at, ack_at) = (Instant::now(), Instant::now() + ack_delay);
                 }
             }
         }
         longest_wait
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn prompt_client_does_not_queue_behind_slow_ones() {
+        const SLOW: Duration = Duration::from_secs(10);
+        let (budget, in_flight) = (DeliveryBudget::new(BUDGET_BYTES), Cell::new(0));
+        let large = |ack_delay| deliver(&budget, &in_flight, [LARGE_BYTES; 10].into(), ack_delay);
+        let prompt = async {
+            // By then, each of the others has had a turn.
+            tokio::time::sleep(8 * SLOW).await;
+            large(Duration::from_millis(100)).await
+        };
+        let (_, wait) = tokio::join!(join_all((0..50).map(|_| large(SLOW))), prompt);
+        assert_eq!(wait, Duration::ZERO);
     }
 
     /// The backlogs are a hundred times the budget.

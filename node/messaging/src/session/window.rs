@@ -164,14 +164,16 @@ impl Window {
     pub(super) fn free_up_to(&mut self, seq: u64) -> (u32, u64) {
         let mut entries = 0;
         let mut freed_bytes = 0;
+        let oldest_sent_at = self.unacknowledged.front().map(|entry| entry.sent_at);
         while let Some(entry) = self.unacknowledged.pop_front_if(|entry| entry.seq <= seq) {
             entries += 1;
             freed_bytes += entry.bytes;
         }
         self.bytes -= freed_bytes;
-        self.memory.record_ack(memory_bytes(entries, freed_bytes));
-        if entries > 0 {
+        if let Some(sent_at) = oldest_sent_at.filter(|_| entries > 0) {
             self.last_progress = Instant::now();
+            let delay = self.last_progress - sent_at;
+            (self.memory).record_ack(memory_bytes(entries, freed_bytes), delay);
         }
         metrics::WINDOW_ENTRIES
             .handle()
