@@ -22,7 +22,6 @@ use roost_cluster::tls;
 use roost_proto::storage::JobId;
 use tokio::time::{sleep, timeout};
 
-use super::BLOCK_TIMEOUT;
 use super::bucket_writer::Writer;
 
 /// Maximum number of concurrent requests when deleting a stopped cluster's files.
@@ -30,9 +29,9 @@ const CONCURRENT_DELETES_MAX: usize = 16;
 /// Timeout for one request, unless `AWS_TIMEOUT` overrides it. Uploading several parts concurrently
 /// can take this long on a slow connection.
 const REQUEST_TIMEOUT_OPTION: (&str, &str) = ("timeout", "120 seconds");
-/// Time without a byte after which the read of a block fails. It allows for one retry after a silent
-/// connection. A read that is only slow goes on, because many downloads may share a narrow link.
-const READ_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time without a byte after which a read or a deletion fails. It allows for one retry after a
+/// silent connection. A read that is only slow goes on, because many may share a narrow link.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Interval between a cluster's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(600);
@@ -247,10 +246,10 @@ impl Bucket {
         let range = start..start + BLOCK_BYTES as u64;
         let read = async {
             let options = GetOptions::default().with_range(Some(range));
-            let object = timeout(READ_IDLE_TIMEOUT, self.store.get_opts(&path, options)).await??;
+            let object = timeout(SILENCE_MAX, self.store.get_opts(&path, options)).await??;
             let mut chunks = object.into_stream();
             let mut block = BytesMut::with_capacity(BLOCK_BYTES);
-            while let Some(chunk) = timeout(READ_IDLE_TIMEOUT, chunks.try_next()).await?? {
+            while let Some(chunk) = timeout(SILENCE_MAX, chunks.try_next()).await?? {
                 block.extend_from_slice(&chunk);
             }
             anyhow::Ok(block.freeze())
@@ -263,7 +262,7 @@ impl Bucket {
 
     /// Whether a file's object exists and has `size` bytes. Returns `None` if the bucket fails.
     pub(super) async fn has(&self, id: BlobId, size: u64) -> Option<bool> {
-        match timeout(BLOCK_TIMEOUT, self.store.head(&self.path(id))).await {
+        match timeout(SILENCE_MAX, self.store.head(&self.path(id))).await {
             Ok(Ok(object)) => Some(object.size == size),
             Ok(Err(Error::NotFound { .. })) => Some(false),
             Ok(Err(_)) | Err(_) => None,
@@ -280,7 +279,7 @@ impl Bucket {
     pub(super) async fn origin(&self, id: BlobId) -> Option<Origin> {
         let path = self.path(id);
         let options = GetOptions::default().with_head(true);
-        let object = timeout(BLOCK_TIMEOUT, self.store.get_opts(&path, options))
+        let object = timeout(SILENCE_MAX, self.store.get_opts(&path, options))
             .await
             .ok()?
             .ok()?;
@@ -293,7 +292,7 @@ impl Bucket {
     /// Deletes a file if it exists.
     pub(super) async fn delete(&self, id: BlobId) -> anyhow::Result<()> {
         let path = self.path(id);
-        let deletion = timeout(BLOCK_TIMEOUT, self.store.delete(&path)).await;
+        let deletion = timeout(SILENCE_MAX, self.store.delete(&path)).await;
         match deletion.context("failed to delete an object")? {
             Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(error).context("failed to delete an object"),

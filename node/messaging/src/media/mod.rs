@@ -272,10 +272,14 @@ impl Media {
             .iter()
             .map(|node| self.call(*node, id, Step::Delete(true), BLOCK_TIMEOUT));
         quorum::gather(calls, |deleted| 2 * deleted.len() > nodes.len()).await;
-        if let Some(bucket) = &self.bucket
-            && let Err(error) = bucket.delete(id).await
-        {
-            tracing::debug!("leaving an object to the next sweep: {error:#}");
+        if let Some(bucket) = self.bucket.clone() {
+            let deletion = tokio::spawn(async move {
+                if let Err(error) = bucket.delete(id).await {
+                    tracing::debug!("leaving an object to the next sweep: {error:#}");
+                }
+            });
+            // A slow deletion goes on without the caller.
+            drop(tokio::time::timeout(BLOCK_TIMEOUT, deletion).await);
         }
     }
 
