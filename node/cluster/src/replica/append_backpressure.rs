@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use prost::Message as _;
 use roost_base::ids::ShardId;
 use roost_proto::peer::RaftRequest;
 use tokio::time::{Instant, sleep};
@@ -41,7 +42,8 @@ impl Replicas {
         // If most disks are low, only acks and expirations arrive, and they free space.
         let frees_space = || !replica.majority_has_disk_space() && lag <= FULL_DISK_LAG_MAX;
         let deadline = Instant::now() + SPACE_WAIT_MAX;
-        while self.context.space.is_full() && !frees_space() {
+        let bytes = request.encoded_len() as u64;
+        while !(frees_space() || self.context.space.try_admit_entries(bytes)) {
             if Instant::now() >= deadline {
                 return Err(Error::DiskLow);
             }

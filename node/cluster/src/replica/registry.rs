@@ -365,7 +365,7 @@ impl Replicas {
         let replica = self
             .by_id(ReplicaId(request.replica))
             .ok_or(Error::NoReplica)?;
-        if self.context.health.disk_low() {
+        if self.context.health.file_space_low() {
             Box::pin(self.wait_for_log_space(&replica, &request)).await?;
         }
         replica.group().handle(request).await.map_err(Error::from)

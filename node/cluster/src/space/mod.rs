@@ -39,6 +39,12 @@ const HEADROOM_PERCENT: u64 = 5;
 /// The headroom on a large disk, on which the store's files have their full size.
 const HEADROOM_BYTES_MAX: u64 = 1 << 30;
 
+/// Space that pending flushes and compactions take even on the smallest disk, twice over.
+const FULL_DISK_BYTES_MIN: u64 = 32 << 20;
+/// Copies that a new entry has for a moment: in the log and in the state, each in the write-ahead
+/// log and in a table file.
+const ENTRY_COPIES: u64 = 4;
+
 /// Work that needs disk space. A split yields to everything that sorts before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Work {
@@ -111,6 +117,8 @@ struct State {
     replacements: usize,
     /// The time at which the last of those ended.
     replaced_at: Option<Instant>,
+    /// The bytes of entries that were admitted lately, and the time of the first.
+    admitted: Option<(u64, Instant)>,
     /// The last refusal of each waiting work: at most three per shard.
     waiting: BTreeMap<Work, (Shortage, Instant)>,
 }
@@ -236,14 +244,32 @@ impl Budget {
         disk.is_some_and(|disk| self.state.lock().levels(&disk).is_nearly_low(&disk))
     }
 
-    /// Whether only the headroom is left, and at most half of the reserve. The node must then stop
-    /// following the leaders that accept messages.
+    /// Whether only the store's headroom is left. The node must then stop following the leaders
+    /// that accept messages. This is always below the reserve, at which a majority rejects them.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.measure().is_some_and(|disk| {
-            let levels = self.state.lock().levels(&disk);
-            disk.available_bytes < levels.headroom.min(levels.reserve / 2)
-        })
+        let disk = self.measure();
+        disk.is_some_and(|disk| disk.available_bytes < self.state.lock().levels(&disk).full())
+    }
+
+    /// Returns whether a follower may store `bytes` of entries now, and if so, counts them. The
+    /// file system shows them only once they are flushed, so replicas that all catch up at once
+    /// would otherwise overrun the headroom.
+    #[must_use]
+    pub fn try_admit_entries(&self, bytes: u64) -> bool {
+        let Some(disk) = self.measure() else {
+            return true;
+        };
+        let mut state = self.state.lock();
+        let recent = state
+            .admitted
+            .filter(|(_, at)| at.elapsed() < RETRY_INTERVAL);
+        let (recent_bytes, since) = recent.unwrap_or((0, Instant::now()));
+        let fits = disk.available_bytes >= state.levels(&disk).full() + ENTRY_COPIES * recent_bytes;
+        if fits {
+            state.admitted = Some((recent_bytes + bytes, since));
+        }
+        fits
     }
 
     /// Returns the space that the Raft logs may take for replicas that lag: what no other work
@@ -396,6 +422,11 @@ impl State {
 }
 
 impl Levels {
+    /// Returns the free space below which the disk [is full](Budget::is_full).
+    fn full(&self) -> u64 {
+        (self.headroom.max(FULL_DISK_BYTES_MIN)).min(self.reserve / 8 * 7)
+    }
+
     fn is_nearly_low(&self, disk: &DiskSpace) -> bool {
         disk.available_bytes < self.reserve + self.headroom / 2
     }

@@ -106,3 +106,15 @@ fn copies_and_logs_give_up_space_that_something_else_takes() {
     assert!(reservation.check().is_err() && budget.is_exhausted());
     assert_eq!(budget.log_bytes_max(), 25);
 }
+
+#[tokio::test(start_paused = true)]
+async fn entries_that_the_file_system_does_not_show_yet_count_as_used() {
+    let (budget, free) = budget(100);
+    let admitted_of_ten = || (0..10).filter(|_| budget.try_admit_entries(2)).count();
+    assert_eq!(admitted_of_ten(), 3);
+    advance(RETRY_INTERVAL).await;
+    assert!(budget.try_admit_entries(1_000), "any one entry should fit");
+    advance(RETRY_INTERVAL).await;
+    free.store(80, Ordering::Relaxed);
+    assert!(budget.is_full() && admitted_of_ten() == 0);
+}
