@@ -217,11 +217,15 @@ impl Allowance {
             // Beyond its share, a session that has a loan waits for its own client's acks.
             loan.stop_waiting();
             loan.try_resize(share.max(committed));
-        } else if loan.waiter.is_none()
-            && (self.is_slow && self.budget.has_waiters()
-                || !loan.try_resize(share.max(required)) && !loan.try_resize(required))
-        {
-            loan.wait_for(required, self.is_slow);
+        } else if loan.waiter.is_none() {
+            let has_memory = if self.is_slow && self.budget.has_waiters() {
+                loan.bytes() >= required
+            } else {
+                loan.try_resize(share.max(required)) || loan.try_resize(required)
+            };
+            if !has_memory {
+                loan.wait_for(required, self.is_slow);
+            }
         }
         if loan.bytes() == 0 && self.needed == 0 {
             self.loan = None;
