@@ -36,11 +36,16 @@ impl SendBudget {
     pub(super) fn charge(self: &Arc<Self>, message_bytes: usize) -> Charge {
         let bytes = message_bytes as u64 + ENTRY_OVERHEAD_BYTES;
         self.used_bytes.fetch_add(bytes, Ordering::Relaxed);
-        metrics::SENDING_BYTES.handle().increment(bytes as f64);
         Charge {
             budget: Arc::clone(self),
             bytes,
         }
+    }
+
+    /// Updates the metric. Doing that once per batch is cheaper than for each message.
+    pub(super) fn record_usage(&self) {
+        let used_bytes = self.used_bytes.load(Ordering::Relaxed);
+        metrics::SENDING_BYTES.handle().set(used_bytes as f64);
     }
 
     /// Whether a session whose messages take `held_bytes` may read another frame.
@@ -52,6 +57,5 @@ impl SendBudget {
 impl Drop for Charge {
     fn drop(&mut self) {
         (self.budget.used_bytes).fetch_sub(self.bytes, Ordering::Relaxed);
-        metrics::SENDING_BYTES.handle().decrement(self.bytes as f64);
     }
 }

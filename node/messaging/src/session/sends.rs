@@ -195,7 +195,7 @@ impl Sends {
             .handle()
             .decrement(sent.len() as f64);
         self.send_next_batch(&to);
-        for (response, sent) in responses.iter_mut().zip(&sent) {
+        for (response, sent) in responses.iter_mut().zip(sent) {
             if let (Some(error), Some(violation)) = (&mut response.error, sent.violation)
                 && error.code() == Code::Invalid
             {
@@ -203,6 +203,7 @@ impl Sends {
             }
             record_metrics(response, sent.received_at);
         }
+        self.context.settings.send_budget.record_usage();
         responses
     }
 
@@ -372,7 +373,8 @@ impl Sends {
     /// flagged here, and rejected when the command is applied. That way the permanent rejection is
     /// recorded and consumes its position, so that later messages can be accepted.
     fn prepare(&self, send: Send) -> QueuedSend {
-        let charge = self.context.settings.send_budget.charge(send.encoded_len());
+        let bytes = send.body.len() + send.excluded.iter().map(String::len).sum::<usize>();
+        let charge = self.context.settings.send_budget.charge(bytes);
         let queue = &self.context.settings.queue;
         let validation = validate(&send, queue.ttl_max_ms);
         let rejection = match validation {
