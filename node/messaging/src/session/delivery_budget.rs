@@ -7,7 +7,8 @@
 //! borrows from the budget. The more sessions borrow, the smaller their shares become, down to one
 //! entry at a time in FIFO order. A session repays its loan as its client acknowledges entries,
 //! and is evicted if it does not while others are waiting. Sessions that acknowledge slowly then
-//! share half of the budget, so that the others need not queue behind them.
+//! share half of the budget, so that the others need not queue behind them. Clients that return to
+//! a backlog have no known pace yet, so an eighth is reserved for those that are keeping up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,25 +36,38 @@ const SLOW_ACK_TIME: Duration = Duration::from_secs(2);
 /// Permits of the budget and, for a slow session, of its slow half.
 type Permits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
+/// How fast a client acknowledges entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    /// The client has not acknowledged anything since it connected at this time.
+    Unknown(Instant),
+    /// Its last ack came within [`SLOW_ACK_TIME`], or it had no backlog to begin with.
+    Prompt,
+    Slow,
+}
+
 /// A node's budget.
 pub(super) struct DeliveryBudget {
-    /// One permit for each free byte.
+    /// One permit for each free byte outside the reserve.
     free: Arc<Semaphore>,
+    /// One permit for each free byte that only prompt sessions may wait for.
+    reserve: Arc<Semaphore>,
     /// One permit for each byte that slow sessions may still wait for.
     slow_half: Arc<Semaphore>,
-    slow_half_bytes: u64,
+    bytes: u64,
     /// Number of sessions that have a loan or are waiting for one.
     borrowers: AtomicU64,
     waiters: AtomicU64,
 }
 
 impl DeliveryBudget {
-    /// Creates a budget of `bytes`, which must be enough for the largest entry.
+    /// Creates a budget of `bytes`, seven eighths of which must be enough for the largest entry.
     pub(super) fn new(bytes: u64) -> Arc<Self> {
         Arc::new(Self {
-            free: Arc::new(Semaphore::new(bytes as usize)),
+            free: Arc::new(Semaphore::new((bytes - bytes / 8) as usize)),
+            reserve: Arc::new(Semaphore::new(bytes as usize / 8)),
             slow_half: Arc::new(Semaphore::new(bytes as usize / 2)),
-            slow_half_bytes: bytes / 2,
+            bytes,
             borrowers: AtomicU64::new(0),
             waiters: AtomicU64::new(0),
         })
@@ -75,8 +89,7 @@ pub(super) struct Allowance {
     unacknowledged: u64,
     /// Size of the entry that the leader cannot push, or 0.
     needed: u64,
-    /// Whether the client's last ack was slow.
-    is_slow: bool,
+    pace: Pace,
     /// Boxed, because most sessions have none.
     loan: Option<Box<Loan>>,
 }
@@ -104,7 +117,7 @@ impl Allowance {
             granted: 0,
             unacknowledged: 0,
             needed: 0,
-            is_slow: false,
+            pace: Pace::Unknown(Instant::now()),
             loan: None,
         }
     }
@@ -127,7 +140,17 @@ impl Allowance {
 
     /// Records an ack of `bytes`, the oldest of which were sent `delay` ago.
     pub(super) fn record_ack(&mut self, bytes: u64, delay: Duration) {
-        self.is_slow = delay > SLOW_ACK_TIME;
+        let pace = if delay > SLOW_ACK_TIME {
+            Pace::Slow
+        } else {
+            Pace::Prompt
+        };
+        if std::mem::replace(&mut self.pace, pace) != pace
+            && let Some(loan) = &mut self.loan
+        {
+            // The next call to `next_grant` joins the queues for the new pace.
+            loan.stop_waiting();
+        }
         self.unacknowledged -= bytes;
         // The next entry must queue behind those of other sessions.
         let committed = self.committed();
@@ -141,6 +164,13 @@ impl Allowance {
         // If a grant is on its way, the leader asks again unless that one is enough.
         if returned.needed_bytes > 0 && self.granted == 0 {
             self.needed = returned.needed_bytes;
+            if let Pace::Unknown(since) = self.pace
+                && self.loan.is_none()
+                && self.unacknowledged == 0
+                && since.elapsed() > SLOW_ACK_TIME
+            {
+                self.pace = Pace::Prompt;
+            }
             let loan = (self.loan).get_or_insert_with(|| Loan::new(&self.budget));
             (loan.was_used, loan.wants_share) = (true, true);
         }
@@ -218,13 +248,13 @@ impl Allowance {
             loan.stop_waiting();
             loan.try_resize(share.max(committed));
         } else if loan.waiter.is_none() {
-            let has_memory = if self.is_slow && self.budget.has_waiters() {
+            let has_memory = if self.pace == Pace::Slow && self.budget.has_waiters() {
                 loan.bytes() >= required
             } else {
                 loan.try_resize(share.max(required)) || loan.try_resize(required)
             };
             if !has_memory {
-                loan.wait_for(required, self.is_slow);
+                loan.wait_for(required, self.pace);
             }
         }
         if loan.bytes() == 0 && self.needed == 0 {
@@ -251,8 +281,13 @@ impl Loan {
         self.permit.as_ref().map_or(0, |it| it.num_permits() as u64)
     }
 
+    /// Returns the part of the budget that the loan comes from.
+    fn source(&self) -> &Arc<Semaphore> {
+        (self.permit.as_ref()).map_or(&self.budget.free, OwnedSemaphorePermit::semaphore)
+    }
+
     fn share(&self) -> u64 {
-        let available = self.budget.free.available_permits() as u64 + self.bytes();
+        let available = self.source().available_permits() as u64 + self.bytes();
         let borrowers = self.budget.borrowers.load(Ordering::Relaxed);
         available / (SHARES_PER_BORROWER * (borrowers + 1))
     }
@@ -262,14 +297,15 @@ impl Loan {
         let current = self.bytes();
         self.slow_permit.take_if(|_| bytes == 0);
         if bytes > current {
-            let free = Arc::clone(&self.budget.free);
-            let permit = free.try_acquire_many_owned((bytes - current) as u32);
+            let source = Arc::clone(self.source());
+            let permit = source.try_acquire_many_owned((bytes - current) as u32);
             return permit.map(|permit| self.add(permit)).is_ok();
         }
         if let Some(permit) = self.permit.as_mut().filter(|_| bytes < current) {
             drop(permit.split((current - bytes) as usize));
             (metrics::BORROWED_BYTES.handle()).decrement((current - bytes) as f64);
         }
+        self.permit.take_if(|_| bytes == 0);
         true
     }
 
@@ -281,18 +317,24 @@ impl Loan {
         }
     }
 
-    fn wait_for(&mut self, bytes: u64, is_slow: bool) {
+    fn wait_for(&mut self, bytes: u64, pace: Pace) {
         self.try_resize(0);
         let budget = Arc::clone(&self.budget);
         let acquire =
             |from: &Arc<Semaphore>, bytes| Arc::clone(from).acquire_many_owned(bytes as u32);
         self.waiter = Some(Box::pin(async move {
             let mut slow_permit = None;
-            if is_slow {
-                let bytes = bytes.min(budget.slow_half_bytes);
+            if pace == Pace::Slow {
+                let bytes = bytes.min(budget.bytes / 2);
                 slow_permit = Some(acquire(&budget.slow_half, bytes).await.ok()?);
             }
-            Some((acquire(&budget.free, bytes).await.ok()?, slow_permit))
+            let may_use_reserve = pace == Pace::Prompt && bytes <= budget.bytes / 8;
+            let permit = tokio::select! {
+                biased;
+                permit = acquire(&budget.free, bytes) => permit,
+                permit = acquire(&budget.reserve, bytes), if may_use_reserve => permit,
+            };
+            Some((permit.ok()?, slow_permit))
         }));
         self.budget.waiters.fetch_add(1, Ordering::Relaxed);
         metrics::WAITING_SESSIONS.handle().increment(1.0);
@@ -340,16 +382,19 @@ mod tests {
     const BUDGET_BYTES: u64 = 1 << 20;
     const LARGE_BYTES: u64 = 64 << 10;
 
+    fn connect(budget: &Arc<DeliveryBudget>) -> Allowance {
+        Allowance::new(Arc::clone(budget), BUDGET_BYTES)
+    }
+
     /// Delivers entries of these sizes to a client that takes `ack_delay` for each. `in_flight` is
     /// the total of all sessions, beyond their own memory. Returns the longest time in which the
     /// client had nothing to read.
     async fn deliver(
-        budget: &Arc<DeliveryBudget>,
+        mut allowance: Allowance,
         in_flight: &Cell<u64>,
         mut queue: VecDeque<u64>,
         ack_delay: Duration,
     ) -> Duration {
-        let mut allowance = Allowance::new(Arc::clone(budget), BUDGET_BYTES);
         let mut credits = allowance.reattach();
         let mut unacknowledged = VecDeque::new();
         let (mut counted, mut has_asked) = (0, false);
@@ -397,18 +442,31 @@ mod tests {
         longest_wait
     }
 
+    /// Only a client that returns to a backlog must wait until the others have had a turn.
     #[tokio::test(start_paused = true)]
     async fn prompt_client_does_not_queue_behind_slow_ones() {
         const SLOW: Duration = Duration::from_secs(10);
+        const PROMPT: Duration = Duration::from_millis(100);
         let (budget, in_flight) = (DeliveryBudget::new(BUDGET_BYTES), Cell::new(0));
-        let large = |ack_delay| deliver(&budget, &in_flight, [LARGE_BYTES; 10].into(), ack_delay);
-        let prompt = async {
-            // By then, each of the others has had a turn.
-            tokio::time::sleep(8 * SLOW).await;
-            large(Duration::from_millis(100)).await
+        let large =
+            |allowance, delay| deliver(allowance, &in_flight, [LARGE_BYTES; 10].into(), delay);
+        let has_acknowledged = async {
+            let sizes = [OWN_BYTES, LARGE_BYTES, LARGE_BYTES].into();
+            deliver(connect(&budget), &in_flight, sizes, PROMPT).await
         };
-        let (_, wait) = tokio::join!(join_all((0..50).map(|_| large(SLOW))), prompt);
-        assert_eq!(wait, Duration::ZERO);
+        let was_idle = async {
+            let allowance = connect(&budget);
+            tokio::time::sleep(SLOW / 2).await;
+            large(allowance, PROMPT).await
+        };
+        let has_backlog = async {
+            tokio::time::sleep(8 * SLOW).await;
+            large(connect(&budget), PROMPT).await
+        };
+        let slow = join_all((0..50).map(|_| large(connect(&budget), SLOW)));
+        let (_, first, second, third) =
+            tokio::join!(biased; slow, has_acknowledged, was_idle, has_backlog);
+        assert_eq!([first, second, third], [Duration::ZERO; 3]);
     }
 
     /// The backlogs are a hundred times the budget.
@@ -424,9 +482,14 @@ mod tests {
                     .map(|_| rng.random_range(512..=LARGE_BYTES))
                     .collect();
                 let ack_delay = rng.random_range(Duration::ZERO..ACK_DELAY_MAX);
-                deliver(&budget, &in_flight, queue, ack_delay)
+                deliver(connect(&budget), &in_flight, queue, ack_delay)
             });
-            let chat = deliver(&budget, &in_flight, [700; 100].into(), ACK_DELAY_MAX);
+            let chat = deliver(
+                connect(&budget),
+                &in_flight,
+                [700; 100].into(),
+                ACK_DELAY_MAX,
+            );
             let all = futures::future::join(join_all(backlogs), chat);
             let result = tokio::time::timeout(Duration::from_secs(600), all).await;
             let (waits, chat_wait) = result.expect("every backlog should be delivered");
@@ -435,7 +498,8 @@ mod tests {
             let longest_wait = waits.into_iter().max().unwrap_or_default();
             assert!(longest_wait > Duration::ZERO, "the budget should run out");
             assert!(longest_wait <= ACK_DELAY_MAX * turns, "{longest_wait:?}");
-            assert_eq!(budget.free.available_permits() as u64, BUDGET_BYTES);
+            let free = budget.free.available_permits() + budget.reserve.available_permits();
+            assert_eq!(free as u64, BUDGET_BYTES);
         }
     }
 }
