@@ -2,10 +2,11 @@
 //!
 //! The port is served on a dedicated thread. A hung disk may block all of the node's threads, and
 //! `/healthz` must still report that the process is alive. Otherwise the node would be killed
-//! before the disk can recover.
+//! before the disk can recover. The other paths then return 503 with the reason.
 
 use std::sync::{Arc, mpsc};
 use std::thread;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use axum::Router;
@@ -26,6 +27,9 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use super::web_port::HEAD_BYTES_MAX;
+
+/// Time after which a request fails if the node's threads have not handled it.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A handle to the bound port and its thread.
 pub(crate) struct HealthPort {
@@ -86,12 +90,23 @@ impl ProbeState {
     async fn run_on_node<T: Send + 'static>(
         self,
         query: impl FnOnce(&ServiceHandle) -> T + Send + 'static,
-    ) -> Result<T, StatusCode> {
-        let response = self
-            .runtime
-            .spawn(async move { query(&self.services) })
-            .await;
-        response.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+    ) -> Result<T, (StatusCode, String)> {
+        let services = Arc::clone(&self.services);
+        let task = self.runtime.spawn(async move { query(&services) });
+        let reason = match tokio::time::timeout(QUERY_TIMEOUT, task).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => match self.services.context.syncer.outstanding_since() {
+                Some(since) if since.elapsed() >= QUERY_TIMEOUT => {
+                    format!(
+                        "the disk has been stalled for {} s",
+                        since.elapsed().as_secs()
+                    )
+                }
+                _ => "the node's threads are blocked or overloaded".to_owned(),
+            },
+        };
+        Err(probe_response(Err(reason)))
     }
 }
 
@@ -166,6 +181,10 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
 /// Reports whether this node has all of its replicas and their files. Unlike `/readyz`, this must
 /// not decide where clients are sent: a node serves them while it copies files.
 async fn caught_up(State(state): State<ProbeState>) -> (StatusCode, String) {
+    // The check itself has no timeout, because it may have to list many files.
+    if let Err(response) = state.clone().run_on_node(|_| ()).await {
+        return response;
+    }
     let check = state.runtime.spawn(async move {
         let router = &state
             .services
@@ -209,23 +228,22 @@ mod tests {
 
     use std::io::{Read as _, Write as _};
     use std::net::TcpStream;
-    use std::time::Duration;
 
     use roost_cluster::listener::ListenerLimits;
     use roost_cluster::testing::{MockPeers, replicas};
 
     use super::*;
 
-    /// A node with a hung disk must not be killed before the disk can recover. The test blocks the
-    /// node's only thread.
+    /// A node with a hung disk must not be killed before the disk can recover, and must not
+    /// count as ready. The test blocks the node's only thread.
     #[test]
-    fn healthz_responds_while_all_node_threads_are_blocked() {
+    fn probes_respond_while_all_node_threads_are_blocked() {
         let mut node = RuntimeBuilder::new_multi_thread();
         let node = node.worker_threads(1).enable_all().build().unwrap();
         let (address, address_rx) = mpsc::channel();
         let port = HealthPort::bind(move || {
             let limits = ListenerLimits {
-                connections_max: 1,
+                connections_max: 10,
                 first_request_timeout: Duration::from_secs(10),
             };
             let listener = Listener::bind("http", ([127, 0, 0, 1], 0).into(), limits)?;
@@ -239,15 +257,27 @@ mod tests {
             port.unwrap().serve(services, CancellationToken::new());
         });
         drop(node.spawn(async move { blocked.recv() }));
-        let mut connection = TcpStream::connect(address_rx.recv().unwrap()).unwrap();
-        let timeout = Duration::from_secs(10);
-        connection.set_read_timeout(Some(timeout)).unwrap();
-        connection
-            .write_all(b"GET /healthz HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
-            .unwrap();
-        let mut response = String::new();
-        connection.read_to_string(&mut response).unwrap();
-        assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
+        let address = address_rx.recv().unwrap();
+        let requests = ["healthz", "readyz", "caughtup", "members", "metrics"].map(|path| {
+            let mut connection = TcpStream::connect(address).unwrap();
+            let timeout = Duration::from_secs(10);
+            connection.set_read_timeout(Some(timeout)).unwrap();
+            let head = "HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n";
+            write!(connection, "GET /{path} {head}").unwrap();
+            (path, connection)
+        });
+        for (path, mut connection) in requests {
+            let mut response = String::new();
+            connection.read_to_string(&mut response).unwrap();
+            let (status, body) = match path {
+                "healthz" => ("HTTP/1.1 200", "ok"),
+                _ => ("HTTP/1.1 503", "blocked"),
+            };
+            assert!(
+                response.starts_with(status) && response.contains(body),
+                "{response}"
+            );
+        }
         drop(release);
     }
 }
