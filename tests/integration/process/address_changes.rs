@@ -1,6 +1,7 @@
 //! Address changes. A node is identified by its data directory; its name and addresses are only
 //! attributes.
 
+use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -178,7 +179,8 @@ fn change_address(cluster: &mut TestCluster, client_port: u16) {
 
 /// A node started from a copy of a data directory must never run alongside the original node,
 /// because both would vote (contract C14). Whichever starts second exits with an error that gives
-/// the reason, even if it does not know the other's address.
+/// the reason, even if it does not know the other's address. While a silent node could be with the
+/// original, the copy waits for the operator.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn only_one_process_runs_as_a_node() -> Result<()> {
@@ -199,14 +201,30 @@ async fn only_one_process_runs_as_a_node() -> Result<()> {
         config = config.replace(&address(old_port), &address(base + 1));
     }
     let file = cluster.directory().join("copy.toml");
-    std::fs::write(&file, config)?;
+    std::fs::write(&file, &config)?;
     let stderr = expect_startup_failure(&file).await?;
     ensure!(stderr.contains("copy of this data directory"), "{stderr}");
 
     // While the original is down, the copy takes its place with a new store.
     cluster.kill(2).await?;
     std::fs::remove_dir_all(copy.join("store"))?;
-    let mut running_copy = spawn_node(&file, Stdio::null())?;
+    cluster.local.node(3).pause()?;
+    let log = cluster.directory().join("copy.log");
+    let wait_for_log = async |text: &str| {
+        poll_until(STEP_TIMEOUT, text, async || {
+            Ok(std::fs::read_to_string(&log)?.contains(text).then_some(()))
+        })
+        .await
+    };
+    let mut waiting_copy = spawn_node(&file, File::create(&log)?.into())?;
+    wait_for_log("waiting for node-3 to confirm").await?;
+    waiting_copy.kill().await?;
+    let old_address = cluster.local.node(2).peer_address();
+    let moved_from = format!("[cluster]\nmoved_from = \"{old_address}\"\n");
+    std::fs::write(&file, config.replace("[cluster]\n", &moved_from))?;
+    let mut running_copy = spawn_node(&file, File::create(&log)?.into())?;
+    wait_for_log("node started").await?;
+    cluster.local.node(3).resume()?;
     let copy_address = format!("127.0.0.1:{}", base + 1);
     poll_until(STEP_TIMEOUT, "the copy to be recorded", async || {
         let nodes = cluster.admin_via(1)?.status().await?.nodes;

@@ -295,6 +295,10 @@ section! {
         /// peer address can replace it. The node is not replaced while a shard still needs its
         /// disk. Once replaced, the old disk can never rejoin.
         replace_after_ms: u64 = 10 * MINUTE, within 1_000..=DAY;
+        /// This node's previous peer address, to confirm that nothing runs there or ever will again.
+        /// Needed only to [change the address](../operate/operations.md#change-a-nodes-address)
+        /// while another node is down. No effect once the cluster has recorded the new address.
+        moved_from: String = String::new();
         /// Makes a node with an empty data directory wait for
         /// [`roost restore`](../operate/backups.md#restore) instead of creating an empty cluster.
         /// It keeps waiting even if this setting is then removed. No effect on members of a

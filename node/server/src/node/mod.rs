@@ -145,6 +145,7 @@ pub async fn run(
     };
     if let Some(node) = &node {
         listeners.serve(node, bucket);
+        tracing::info!("node started");
         spawn_job_workers(node, sms_provider, push_services);
         if let Some(canary) = Canary::from_context(context, local_client, certificate) {
             context.spawn(canary.run());

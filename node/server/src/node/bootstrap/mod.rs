@@ -534,6 +534,7 @@ impl Bootstrap {
             if !introduction.is_duplicate {
                 introduction.known_sync_count = self.check_sync_count(node, &record);
                 self.record_address(node, record.peer_address);
+                introduction.new_addresses = self.new_addresses();
             }
             if let Some(token) = &*self.admin_token.lock() {
                 let rotated_token = self.context.placement().admin_token.clone();

@@ -25,16 +25,21 @@
 //! A peer also reports whether any node has links with another process that has this node's id. If
 //! that outlasts the links of a process that has died, this process exits (contract C14). At
 //! startup, it does so before it opens a replica or gives up its store.
+//!
+//! A partition can hide the other process. A node whose address differs from the recorded one may
+//! be a copy, so it waits until too few nodes are silent to form a majority with the original.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use roost_base::ids::NodeId;
 use roost_base::logging::Throttle;
+use roost_cluster::context::Placement;
 use roost_cluster::peer::DuplicateNode;
 use roost_cluster::peer::grpc::ConnectError;
 use roost_proto::peer::Introduction;
 use roost_proto::storage::BootstrapPlan;
+use roost_state::placement::{keeps_majority, voters};
 use roost_state::storage;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -67,31 +72,72 @@ impl Bootstrap {
         addresses
     }
 
-    /// Introduces this node at all known addresses, and records the nodes that respond.
+    /// Introduces this node at all known addresses, and records the nodes that respond. Returns
+    /// once this process may open its replicas.
     ///
     /// # Errors
     /// Fails if another process runs on a copy of this node's data directory, if this node's store
     /// was rolled back, or if this node has left the cluster.
     pub(crate) async fn announce(&self) -> anyhow::Result<()> {
         let mut duplicate_since = None;
+        let mut responses: Vec<Introduction> = Vec::new();
+        let mut logged_reason = String::new();
         loop {
-            let result = self.announce_to(self.all_addresses()).await;
-            if self.is_duplicate_confirmed(&result, &mut duplicate_since)
-                || duplicate_since.is_none()
-            {
-                return result;
+            let mut addresses = self.all_addresses();
+            addresses.extend(responses.drain(..).flat_map(|it| it.new_addresses));
+            addresses.remove(&self.context.record.peer_address);
+            let result = self.announce_to(addresses).await;
+            let is_duplicate = self.is_duplicate_confirmed(&result, &mut duplicate_since);
+            let reason = match result {
+                Err(error) if is_duplicate || duplicate_since.is_none() => return Err(error),
+                Err(_) => "a peer is still connected to another process with this node's id".into(),
+                Ok(new_responses) => {
+                    responses = new_responses;
+                    let Some(reason) = self.reason_to_defer_move(&responses) else {
+                        return Ok(());
+                    };
+                    reason
+                }
+            };
+            if reason != logged_reason {
+                tracing::info!(reason, "the node is waiting for its cluster");
+                logged_reason.clone_from(&reason);
             }
-            let reason = "a peer is still connected to another process with this node's id";
-            self.context.health.set_waiting(reason.to_owned());
+            self.context.health.set_waiting(reason);
             tokio::time::sleep(ROUND_INTERVAL / 4).await;
         }
+    }
+
+    /// Returns the reason, if any, why this process cannot take its node's place at a new address
+    /// yet. `responses` are those of the members that know of no other process.
+    fn reason_to_defer_move(&self, responses: &[Introduction]) -> Option<String> {
+        let placement = self.context.placement();
+        let node = self.context.node_id;
+        let recorded = &placement.nodes().get(&node)?.peer_address;
+        if *recorded == self.context.record.peer_address
+            || *recorded == self.context.config.cluster.moved_from
+        {
+            return None;
+        }
+        let responders = responses.iter().filter_map(member_id).collect();
+        let missing = missing_witnesses(&placement, node, &responders);
+        let names = missing.iter().filter_map(|id| placement.nodes().get(id));
+        let names: Vec<&str> = names.map(|record| record.name.as_str()).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "this node's address has changed; waiting for {} to confirm that it no longer runs \
+                 at {recorded}. If it has stopped there for good, set cluster.moved_from = \
+                 \"{recorded}\" and restart it",
+                names.join(", ")
+            )
+        })
     }
 
     /// Whether peers have been reporting another process of this node for so long that it must be
     /// alive. `since` holds the time of the first such report in a row.
     fn is_duplicate_confirmed(
         &self,
-        result: &anyhow::Result<()>,
+        result: &anyhow::Result<Vec<Introduction>>,
         since: &mut Option<Instant>,
     ) -> bool {
         let is_reported = result.as_ref().is_err_and(|it| it.is::<DuplicateNode>());
@@ -101,7 +147,11 @@ impl Bootstrap {
         since.is_some_and(|since| since.elapsed() >= timeout)
     }
 
-    pub(super) async fn announce_to(&self, addresses: BTreeSet<String>) -> anyhow::Result<()> {
+    /// Introduces this node at `addresses`, and returns the responses from this cluster.
+    pub(super) async fn announce_to(
+        &self,
+        addresses: BTreeSet<String>,
+    ) -> anyhow::Result<Vec<Introduction>> {
         let responses = self.send_introductions(addresses).await;
         for (address, response) in &responses {
             match response {
@@ -121,10 +171,14 @@ impl Bootstrap {
             decision::check_not_cloned(&self.introduction(), address, response)?;
             decision::check_not_removed(response)?;
         }
-        for (address, response) in responses {
+        let cluster =
+            |plan: &Option<BootstrapPlan>| plan.as_ref().map(|plan| plan.cluster_id.clone());
+        let own_cluster = cluster(&self.plan.borrow());
+        let responses = responses.filter(|(_, it)| cluster(&it.plan) == own_cluster);
+        for (address, response) in responses.clone() {
             self.handle_response(address, response)?;
         }
-        Ok(())
+        Ok(responses.map(|(_, response)| response.clone()).collect())
     }
 
     /// Keeps introducing this node to all nodes that it cannot reach, until this node leaves the
@@ -152,7 +206,7 @@ impl Bootstrap {
                         tracing::warn!(%error, "rejected by a peer");
                     }
                 }
-                Ok(()) => {}
+                Ok(_) => {}
             }
         }
         Ok(())
@@ -163,22 +217,27 @@ impl Bootstrap {
         self.announced_addresses.lock().get(&node).cloned()
     }
 
-    /// Adopts the peer's cluster state and records its address, if it belongs to this cluster.
+    /// Returns the announced addresses that the cluster state does not record yet.
+    pub(super) fn new_addresses(&self) -> Vec<String> {
+        let placement = self.context.placement();
+        let mut addresses = self.announced_addresses.lock().clone();
+        addresses.retain(|id, address| {
+            let record = placement.nodes().get(id);
+            record.is_some_and(|record| record.peer_address != *address)
+        });
+        addresses.into_values().collect()
+    }
+
+    /// Adopts the cluster state of a peer in this cluster, and records the peer's address.
     ///
     /// # Errors
     /// [`storage::Error::Corrupt`] if the response shows that this node's store was rolled back.
     fn handle_response(&self, address: &str, response: &Introduction) -> anyhow::Result<()> {
-        let cluster =
-            |plan: &Option<BootstrapPlan>| plan.as_ref().map(|plan| plan.cluster_id.clone());
-        if cluster(&response.plan) != cluster(&self.plan.borrow()) {
-            return Ok(());
-        }
         if let Some(newer_state) = &response.cluster {
             self.context.update_placement(newer_state);
         }
         let node = response.node.clone().unwrap_or_default();
-        let id = NodeId::parse(&node.id).ok();
-        let Some(id) = id.filter(|id| self.is_member(*id)) else {
+        let Some(id) = member_id(response).filter(|id| self.is_member(*id)) else {
             return Ok(());
         };
         if let Err(reason) = decision::check_versions(response) {
@@ -195,17 +254,16 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Returns all known addresses except this node's own. If this node's address changed, the
-    /// recorded one is included, because a clone of this node may be running there.
+    /// Returns all known addresses. If this node's address changed, the recorded one is included,
+    /// because a clone of this node may be running there.
     fn all_addresses(&self) -> BTreeSet<String> {
         let placement = self.context.placement();
         let recorded_addresses = placement
             .nodes()
             .values()
             .map(|node| node.peer_address.clone());
-        let own_address = &self.context.record.peer_address;
         let addresses = recorded_addresses.chain(self.initial_nodes());
-        addresses.filter(|address| address != own_address).collect()
+        addresses.chain(self.new_addresses()).collect()
     }
 
     /// Returns the addresses at which this node cannot reach a cluster member, plus the address of
@@ -232,4 +290,27 @@ impl Bootstrap {
         targets.remove(&self.context.record.peer_address);
         targets
     }
+}
+
+fn member_id(response: &Introduction) -> Option<NodeId> {
+    NodeId::parse(&response.node.as_ref()?.id).ok()
+}
+
+/// Returns the nodes, other than `responders`, with which another process of `node` could have a
+/// majority of some shard.
+fn missing_witnesses(
+    placement: &Placement,
+    node: NodeId,
+    responders: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let is_ruled_out = |other: &NodeId| responders.contains(other) || placement.has_left(*other);
+    let mut missing = BTreeSet::new();
+    for shard in placement.all_shards() {
+        let hosts: Vec<NodeId> = placement.hosts(shard).collect();
+        if voters(&hosts).contains(&node) && keeps_majority(&hosts, is_ruled_out) {
+            missing.extend(voters(&hosts).iter().filter(|it| !is_ruled_out(it)));
+        }
+    }
+    missing.remove(&node);
+    missing
 }

@@ -181,3 +181,29 @@ async fn nodes_of_different_clusters_warn_about_each_other() {
         assert!(warnings(node).contains(&expected), "{}", warnings(node));
     }
 }
+
+/// Nodes that have all moved must hear from each other, but may know only a bootstrap node.
+#[tokio::test]
+async fn moved_nodes_find_each_other_through_a_third() {
+    let nodes = [Node::start(), Node::start(), Node::start()];
+    let [known, first, second] = &nodes;
+    let token = || AdminToken::from_random([1; SECRET_BYTES]);
+    let plan = known
+        .bootstrap
+        .new_plan(nodes.iter().map(Node::record).collect(), &token());
+    let mut plan = plan.unwrap();
+    for record in plan
+        .nodes
+        .iter_mut()
+        .filter(|it| it.peer_address != known.address)
+    {
+        "127.0.0.1:1".clone_into(&mut record.peer_address);
+    }
+    for node in &nodes {
+        node.bootstrap.adopt(plan.clone(), None, token()).unwrap();
+    }
+    let alone = tokio::time::timeout(5 * ROUND_INTERVAL, first.bootstrap.announce()).await;
+    assert!(alone.is_err(), "one of two other nodes is not enough");
+    let both = futures::future::try_join(first.bootstrap.announce(), second.bootstrap.announce());
+    tokio::time::timeout(TIMEOUT, both).await.unwrap().unwrap();
+}
