@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
 use object_store::{Attribute, Attributes, Error, GetOptions, ObjectStore, ObjectStoreExt as _};
 use reqwest::Url;
@@ -26,6 +26,9 @@ use super::bucket_writer::Writer;
 
 /// Maximum number of concurrent requests when deleting a stopped cluster's files.
 const CONCURRENT_DELETES_MAX: usize = 16;
+/// Maximum number of a shard's partitions that are listed concurrently. A deletion waits for all of
+/// them, and each takes a round trip.
+const CONCURRENT_LISTINGS_MAX: usize = 8;
 /// Timeout for one request, unless `AWS_TIMEOUT` overrides it. Uploading several parts concurrently
 /// can take this long on a slow connection.
 const REQUEST_TIMEOUT_OPTION: (&str, &str) = ("timeout", "120 seconds");
@@ -308,14 +311,15 @@ impl Bucket {
         // A shard has several partitions or, in a large cluster, shares one with other shards.
         let coarse_shard = |hash: u32| ShardId::of_hash(hash.into(), shards.min(PARTITIONS));
         let partitions = (0..PARTITIONS).filter(|it| coarse_shard(*it) == coarse_shard(shard.0));
+        let mut objects = stream::iter(partitions)
+            .flat_map_unordered(CONCURRENT_LISTINGS_MAX, |partition| {
+                self.store.list(Some(&self.partition_prefix(partition)))
+            });
         let mut ids = BTreeMap::new();
-        for partition in partitions {
-            let mut objects = self.store.list(Some(&self.partition_prefix(partition)));
-            while let Some(object) = objects.try_next().await? {
-                let id = object.location.filename().and_then(BlobId::parse);
-                let id = id.filter(|id| ShardId::of_hash(id.owner_hash(), shards) == shard);
-                ids.extend(id.map(|id| (id, object.size)));
-            }
+        while let Some(object) = objects.try_next().await? {
+            let id = object.location.filename().and_then(BlobId::parse);
+            let id = id.filter(|id| ShardId::of_hash(id.owner_hash(), shards) == shard);
+            ids.extend(id.map(|id| (id, object.size)));
         }
         Ok(ids)
     }
@@ -339,6 +343,22 @@ mod tests {
     use object_store::throttle::{ThrottleConfig, ThrottledStore};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn listing_does_not_take_a_round_trip_per_partition() {
+        let round_trip = Duration::from_secs(1);
+        let config = ThrottleConfig {
+            wait_list_per_call: round_trip,
+            ..ThrottleConfig::default()
+        };
+        let bucket = Bucket {
+            store: Arc::new(ThrottledStore::new(InMemory::new(), config)),
+            prefix: "media".into(),
+        };
+        let started_at = tokio::time::Instant::now();
+        bucket.list(ShardId(0), 4).await.unwrap();
+        assert!((round_trip..=8 * round_trip).contains(&started_at.elapsed()));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn read_fails_if_the_bucket_is_silent_but_not_if_it_is_slow() {

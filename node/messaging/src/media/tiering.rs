@@ -138,7 +138,10 @@ async fn update_files(
                 (false, false, None) => {
                     let record = row.upload_record.unwrap_or_default();
                     let writer = bucket.write(id, Origin { record, recoveries });
-                    copy_to_bucket(media, writer, id, &row).await?
+                    tokio::select! {
+                        checksums = copy_to_bucket(media, writer, id, &row) => checksums?,
+                        () = wait_until_deleted(media, replica, id) => None,
+                    }
                 }
                 (false, true, Some(true)) => verify_object(bucket, id, &row).await,
                 // Look again, because the object may be newer than the listing.
@@ -157,6 +160,18 @@ async fn update_files(
             .try_collect::<()>()
             .await?;
         tokio::task::yield_now().await;
+    }
+}
+
+/// Completes once a file has no row. An upload whose responses are lost is retried for minutes, and
+/// each attempt could bring back an object that a sweep has deleted.
+async fn wait_until_deleted(media: &Media, replica: &Replica, id: BlobId) {
+    loop {
+        sleep(pass_interval(media.context())).await;
+        let orphans = replica.find_orphan_media([id].into()).await;
+        if orphans.is_ok_and(|orphans| !orphans.is_empty()) {
+            return;
+        }
     }
 }
 
