@@ -126,6 +126,7 @@ fn setting_row(prefix: &str, setting: &Documentation, default: &Value) -> String
     let default = match default {
         Value::Table(_) => return String::new(),
         _ if *field == "sessions_max" => "as many as fit, up to 100000".to_owned(),
+        _ if *field == "resident_bytes_max" => "7/8 of the memory".to_owned(),
         _ if *field == "in_flight_bytes_max" => {
             "1/8 of the memory, from 8 MiB to 64 GiB".to_owned()
         }

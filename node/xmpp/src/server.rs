@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use axum::extract::ws::WebSocket;
-use roost_cluster::listener::{Connection, Listener};
+use roost_cluster::listener::{Connection, Listener, Socket};
 use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::HELLO_TIMEOUT;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
@@ -92,7 +91,7 @@ impl XmppServer {
         Box::pin(self.serve_connection(transport, &connection, None)).await;
     }
 
-    async fn serve_tls(&self, stream: TcpStream, tls: &TlsAcceptor, connection: &Connection) {
+    async fn serve_tls(&self, stream: Socket, tls: &TlsAcceptor, connection: &Connection) {
         match tls.accept(stream).await {
             // Box the TLS stream: it is moved into other futures, each of which would reserve space
             // for it.
@@ -107,7 +106,7 @@ impl XmppServer {
     /// Serves a connection that is not encrypted yet.
     async fn serve_plaintext(
         &self,
-        stream: TcpStream,
+        stream: Socket,
         tls: &TlsAcceptor,
         requires_tls: bool,
         connection: &Connection,

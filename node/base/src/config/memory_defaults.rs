@@ -34,6 +34,11 @@ pub(super) fn in_flight_bytes() -> u64 {
     (available_bytes() / 8).clamp(8 << 20, 64 << 30)
 }
 
+/// Returns the resident memory above which connections are closed: 7/8 of the memory.
+pub(super) fn resident_bytes() -> u64 {
+    (available_bytes() / 8 * 7).max(32 << 20)
+}
+
 fn available_bytes() -> u64 {
     static BYTES: LazyLock<u64> = LazyLock::new(|| {
         let machine = rustix::system::sysinfo();

@@ -370,6 +370,9 @@ section! {
         /// other half is for file transfers; when it is used up, new ones get the retryable error
         /// `OVERLOADED`.
         in_flight_bytes_max: u64 = memory_defaults::in_flight_bytes(), within 8 * MIB..=1024 * GIB;
+        /// Resident memory of the process, excluding files, above which the node closes the client
+        /// connections that transfer the most. Their clients reconnect, and nothing is lost.
+        resident_bytes_max: u64 = memory_defaults::resident_bytes(), within 32 * MIB..=65_536 * GIB;
         /// Maximum number of messages per second that one user may send across all sessions and
         /// nodes, with a burst of ten times that number. Further sends fail with the retryable
         /// error `OVERLOADED`, which includes the retry delay. 0 disables the limit.

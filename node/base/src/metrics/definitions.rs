@@ -412,7 +412,8 @@ metrics! {
          session.sessions_max."
     Counter CLOSED_CONNECTIONS = "roost_node_closed_connections_total", Count, by "reason";
         "Connections closed by the node, by reason: idle_timeout (no valid request in time), \
-         evicted (unauthenticated, closed to free capacity), rejected (at capacity)."
+         evicted (unauthenticated, closed to free capacity), rejected (at capacity), memory (above \
+         session.resident_bytes_max)."
     Gauge PENDING_LOG_LINES = "roost_node_pending_log_lines", Count;
         "Log lines waiting to be written to standard error, bounded by 8192."
     Counter DROPPED_LOG_LINES = "roost_node_dropped_log_lines_total", Count;

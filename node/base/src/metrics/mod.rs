@@ -107,7 +107,7 @@ pub fn export_limits(config: &Config) {
         )*)* };
     }
     set! {
-        session: sessions_max in_flight_bytes_max;
+        session: sessions_max in_flight_bytes_max resident_bytes_max;
         queue: entries_max bytes_max sender_ids_max;
         raft: log_bytes_max;
         storage: disk_reserve_percent memory_bytes;

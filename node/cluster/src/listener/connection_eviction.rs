@@ -48,6 +48,8 @@ struct Connection {
     /// Time at which the connection was accepted or last made a valid request.
     last_active: Instant,
     has_made_request: bool,
+    /// Bytes read and written, as far as they have been recorded.
+    transferred_bytes: u64,
     /// Set as soon as the task is spawned.
     task: Option<AbortHandle>,
 }
@@ -58,6 +60,7 @@ impl ConnectionTracker {
             network: network_of(address, NETWORK_BITS),
             last_active: accepted_at,
             has_made_request: false,
+            transferred_bytes: 0,
             task: None,
         };
         self.update_network(connection.network, |ids| ids.insert((false, id)));
@@ -132,10 +135,31 @@ impl ConnectionTracker {
     }
 
     pub(super) fn set_task(&mut self, id: u64, task: AbortHandle) {
-        let pinned = self.pinned.get_mut(&id).map(|(_, connection)| connection);
-        if let Some(connection) = self.connections.get_mut(&id).or(pinned) {
+        if let Some(connection) = self.get_mut(id) {
             connection.task = Some(task);
         }
+    }
+
+    /// Adds to the bytes that a connection has read and written, and returns its task.
+    pub(super) fn record_transfer(&mut self, id: u64, bytes: u64) -> Option<AbortHandle> {
+        let connection = self.get_mut(id)?;
+        connection.transferred_bytes += bytes;
+        connection.task.clone()
+    }
+
+    /// Returns the tasks of the connections, pinned or not, that have recorded a transfer, starting
+    /// with those that have transferred the most.
+    pub(super) fn busiest_tasks(&self) -> Vec<AbortHandle> {
+        let pinned = self.pinned.values().map(|(_, connection)| connection);
+        let all = self.connections.values().chain(pinned);
+        let mut busiest: Vec<_> = all.filter(|it| it.transferred_bytes > 0).collect();
+        busiest.sort_unstable_by_key(|it| Reverse(it.transferred_bytes));
+        busiest.iter().filter_map(|it| it.task.clone()).collect()
+    }
+
+    fn get_mut(&mut self, id: u64) -> Option<&mut Connection> {
+        let pinned = self.pinned.get_mut(&id).map(|(_, connection)| connection);
+        self.connections.get_mut(&id).or(pinned)
     }
 
     /// Returns the connection to evict when the port is at capacity.

@@ -16,7 +16,6 @@ use hyper_util::rt::TokioIo;
 use roost_base::ids::NodeId;
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 use tokio_io_timeout::TimeoutReader;
 use tokio_rustls::TlsAcceptor;
@@ -26,7 +25,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::service::Routes;
 
-use super::{ConnectionPermit, Listener, request_service};
+use super::{ConnectionPermit, Listener, Socket, request_service};
 use crate::tls::peer_mtls;
 
 /// The first byte of every TLS connection: the type of a handshake record (RFC 8446, section 5.1).
@@ -106,7 +105,7 @@ impl Http2Server {
     /// future's first poll.
     pub fn serve_connection(
         self: Arc<Self>,
-        stream: TcpStream,
+        stream: Socket,
         permit: Arc<ConnectionPermit>,
     ) -> impl Future<Output = ()> + Send + 'static {
         let Some(tls) = self.tls.clone() else {
@@ -127,7 +126,7 @@ impl Http2Server {
     async fn handshake(
         self: Arc<Self>,
         tls: TlsAcceptor,
-        stream: TcpStream,
+        stream: Socket,
         permit: Arc<ConnectionPermit>,
     ) -> Option<impl Future<Output = ()> + Send + 'static> {
         let accept_future = self.accept_tls(&tls, stream);
@@ -156,8 +155,8 @@ impl Http2Server {
     async fn accept_tls(
         &self,
         tls: &TlsAcceptor,
-        stream: TcpStream,
-    ) -> io::Result<Option<TlsStream<TcpStream>>> {
+        stream: Socket,
+    ) -> io::Result<Option<TlsStream<Socket>>> {
         let mut first_byte = [0];
         if stream.peek(&mut first_byte).await? > 0 && first_byte != [TLS_HANDSHAKE_RECORD] {
             self.reject_plaintext(stream).await;
@@ -168,7 +167,7 @@ impl Http2Server {
 
     /// Rejects every request on a plaintext connection with an explanation. Otherwise the client
     /// would only report a TLS alert that it cannot decode.
-    async fn reject_plaintext(&self, stream: TcpStream) {
+    async fn reject_plaintext(&self, stream: Socket) {
         let reject = service_fn(async |_: Request<Incoming>| {
             let reason = "this port requires TLS: prefix its address with https://";
             let status = Status::failed_precondition(reason);

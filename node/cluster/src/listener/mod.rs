@@ -9,13 +9,14 @@
 //! ([`connection_eviction`] picks the victim); if every connection is pinned, the new connection is
 //! closed. Sessions and file transfers pin their connections, and each user gets only a fair share
 //! of sessions and transfers, so a single user cannot monopolize a port. [`request_limits`] limits
-//! the memory used by a connection's requests.
+//! the memory used by a connection's requests, and [`load_shedding`] that of all connections.
 //!
 //! This module is the only source of client addresses. Behind a trusted proxy ([`proxy_headers`]),
 //! [`Connection::address`] and these limits use the address that the proxy reports.
 
 mod connection_eviction;
 pub mod http2;
+mod load_shedding;
 mod proxy_headers;
 mod read_backpressure;
 mod request_limits;
@@ -31,12 +32,14 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use connection_eviction::{ConnectionTracker, NETWORK_BITS};
 use hyper::HeaderMap;
 use hyper::http::Extensions;
+use load_shedding::MemoryLimit;
+pub use load_shedding::Socket;
 use parking_lot::Mutex;
 pub use proxy_headers::Proxies;
 pub use read_backpressure::Backpressure;
@@ -208,6 +211,7 @@ pub struct EvictionGuard(Weak<ConnectionPermit>);
 struct Admission {
     port: &'static str,
     limits: ListenerLimits,
+    memory_limit: OnceLock<MemoryLimit>,
     connections: Mutex<Connections>,
     /// Notified when a connection closes.
     closed: Notify,
@@ -242,6 +246,7 @@ impl Listener {
         let admission = Arc::new(Admission {
             port,
             limits,
+            memory_limit: OnceLock::new(),
             connections: Mutex::default(),
             closed: Notify::new(),
             open_gauge: metrics::CONNECTIONS.of(port),
@@ -266,6 +271,12 @@ impl Listener {
         })
     }
 
+    /// Closes the busiest connections, also those of additional addresses, while the process's
+    /// resident memory exceeds `bytes_max`. Only the first call has an effect.
+    pub fn limit_memory(&self, bytes_max: u64) {
+        (self.admission.memory_limit).get_or_init(|| MemoryLimit::new(bytes_max));
+    }
+
     /// Trusts these proxies to report client addresses.
     #[must_use]
     pub fn with_proxies(self, proxies: Proxies) -> Self {
@@ -286,7 +297,7 @@ impl Listener {
         self,
         tasks: TaskTracker,
         stopped: CancellationToken,
-        serve: impl Fn(TcpStream, Arc<ConnectionPermit>) -> F + Send + Sync + 'static,
+        serve: impl Fn(Socket, Arc<ConnectionPermit>) -> F + Send + Sync + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -299,6 +310,7 @@ impl Listener {
                 () = stopped.cancelled() => return,
                 _ = idle_scan.tick() => {
                     self.admission.close_idle();
+                    self.admission.shed_load();
                     continue;
                 }
                 result = self.socket.accept() => result,
@@ -333,16 +345,16 @@ impl Listener {
         mut permit: ConnectionPermit,
         tasks: &TaskTracker,
         stopped: &CancellationToken,
-        serve: &Arc<impl Fn(TcpStream, Arc<ConnectionPermit>) -> F + Send + Sync + 'static>,
+        serve: &Arc<impl Fn(Socket, Arc<ConnectionPermit>) -> F + Send + Sync + 'static>,
     ) -> AbortHandle
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let task = match self.proxies.forwarding_from(permit.address) {
-            Forwarding::Off => tasks.spawn(serve(stream, Arc::new(permit))),
+            Forwarding::Off => tasks.spawn(serve(Socket::new(stream, &permit), Arc::new(permit))),
             Forwarding::XForwardedFor => {
                 permit.clients = Clients::Forwarded(self.proxies.clone(), Mutex::default());
-                tasks.spawn(serve(stream, Arc::new(permit)))
+                tasks.spawn(serve(Socket::new(stream, &permit), Arc::new(permit)))
             }
             Forwarding::ProxyProtocol => {
                 let serve = Arc::clone(serve);
@@ -353,7 +365,7 @@ impl Listener {
                     let read_future =
                         stopped.run_until_cancelled(permit.read_proxy_header(&mut stream));
                     if Box::pin(read_future).await == Some(true) {
-                        serve(stream, Arc::new(permit)).await;
+                        serve(Socket::new(stream, &permit), Arc::new(permit)).await;
                     }
                 })
             }
@@ -433,6 +445,22 @@ impl Admission {
             metrics::CLOSED_CONNECTIONS.of("idle_timeout").increment(1);
         }
         self.log_overflow(self.overflow_log.take_due());
+    }
+
+    fn exceeded_memory_limit(&self) -> Option<&MemoryLimit> {
+        self.memory_limit.get().filter(|it| it.is_exceeded())
+    }
+
+    /// Closes a batch of connections if the process uses too much memory.
+    fn shed_load(&self) {
+        let Some(limit) = self.exceeded_memory_limit() else {
+            return;
+        };
+        let tasks = self.connections.lock().tracker.busiest_tasks();
+        for task in &tasks[..tasks.len().div_ceil(load_shedding::BATCH_DIVISOR)] {
+            task.abort();
+            limit.record_closed();
+        }
     }
 
     fn record_overflow(&self, reason: &'static str) {

@@ -1,5 +1,5 @@
-//! Tests with real sockets and a single-byte echo protocol: `a` is a valid request and `l` is a
-//! login.
+//! Tests with real sockets and a single-byte echo protocol: `a` is a valid request, `l` is a
+//! login, and a zero byte is not echoed.
 
 #![allow(clippy::unwrap_used)]
 
@@ -29,7 +29,7 @@ fn serve(listener: Listener) -> tokio_util::sync::DropGuard {
     stop.drop_guard()
 }
 
-async fn echo(mut stream: TcpStream, permit: Arc<ConnectionPermit>) {
+async fn echo(mut stream: Socket, permit: Arc<ConnectionPermit>) {
     let connection = Connection::new(&permit);
     while let Ok(byte) = stream.read_u8().await {
         match byte {
@@ -37,7 +37,9 @@ async fn echo(mut stream: TcpStream, permit: Arc<ConnectionPermit>) {
             b'l' => connection.trust(),
             _ => {}
         }
-        stream.write_u8(byte).await.unwrap();
+        if byte != 0 {
+            stream.write_u8(byte).await.unwrap();
+        }
     }
 }
 
@@ -372,4 +374,27 @@ async fn clients_on_one_proxy_connection_are_limited_separately() {
         }
         assert_eq!(accepted_count, expected, "{client}");
     }
+}
+
+/// The limit applies only after the first large request, as if memory had run out at that point.
+#[tokio::test]
+async fn only_busy_connections_are_closed_while_memory_is_exhausted() {
+    let (listener, address) = listen(10, TIMEOUT);
+    let admission = Arc::clone(&listener.admission);
+    let _guard = serve(listener);
+    let [mut quiet, mut was_busy, mut is_busy] =
+        futures::future::join_all([address; 3].map(connect))
+            .await
+            .try_into()
+            .unwrap();
+    for stream in [&mut quiet, &mut was_busy, &mut is_busy] {
+        round_trip(stream, b'l').await;
+    }
+    was_busy.write_all(&[0; 40_000]).await.unwrap();
+    round_trip(&mut was_busy, b'a').await;
+    admission.memory_limit.get_or_init(|| MemoryLimit::new(0));
+    let _ = is_busy.write_all(&[&[0; 40_000][..], b"a"].concat()).await;
+    assert_closed(is_busy).await;
+    assert_closed(was_busy).await;
+    round_trip(&mut quiet, b'a').await;
 }

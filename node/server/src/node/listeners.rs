@@ -83,7 +83,8 @@ impl Ports {
     pub(crate) fn bind(config: &Config, fd_budget: &FdBudget) -> anyhow::Result<Self> {
         let listen = &config.listen;
         let client = bind("client", listen.client, fd_budget.clients)?;
-        // All client protocols share one file descriptor budget.
+        client.limit_memory(config.session.resident_bytes_max);
+        // All client protocols share one file descriptor budget, and the memory limit.
         let proxy = &config.proxy;
         let trusted_networks = config.proxy.trusted_networks()?;
         let bind_shared = |port, address, forwarding| {
