@@ -37,10 +37,7 @@ impl Replicas {
     /// requests, waiting callers are redirected to another node, and other nodes take over its
     /// shards because its heartbeats stop.
     pub fn check_node(&self) -> bool {
-        let sync_started = self.context.syncer.outstanding_since();
-        let allowance = self.context.syncer.stats().latency_allowance();
-        let sync_max = self.timing.sync_max.max(allowance);
-        let is_stalled = sync_started.is_some_and(|started| started.elapsed() > sync_max);
+        let is_stalled = self.is_sync_overdue();
         if set_flag(&self.faults.disk_stalled, is_stalled) && is_stalled {
             tracing::warn!(
                 "disk sync stalled; pausing heartbeats so that other nodes take over this node's \
@@ -85,6 +82,13 @@ impl Replicas {
         !is_stalled
     }
 
+    fn is_sync_overdue(&self) -> bool {
+        let sync_started = self.context.syncer.outstanding_since();
+        let allowance = self.context.syncer.stats().latency_allowance();
+        let sync_max = self.timing.sync_max.max(allowance);
+        sync_started.is_some_and(|started| started.elapsed() > sync_max)
+    }
+
     /// Returns a watch on whether this node is partitioned from the other nodes, as of its last
     /// [check](Self::check_node). If it is, clients should try the other nodes, which have either
     /// elected new leaders or are themselves unreachable from everywhere.
@@ -107,7 +111,8 @@ impl Replicas {
         if replicas.is_empty() {
             return Err("this node is not running any replicas".to_owned());
         }
-        if *self.faults.disk_stalled.borrow() {
+        // Not the result of the last check, whose task may be blocked by the disk.
+        if self.is_sync_overdue() {
             return Err("a sync of this node's disk has stalled; check the disk".to_owned());
         }
         if *self.faults.is_partitioned.borrow() {
