@@ -15,7 +15,8 @@ use crate::server_list::{ServerList, ServerListError};
 use crate::tls::Trust;
 use crate::transport::Proxy;
 
-/// Timeout for connecting to one server, and then for the start of its response.
+/// Timeout for connecting to one server and, in the first round, for the start of its response.
+/// Later rounds wait longer, because all servers may just be slow.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a whole response, which may be large and the link slow.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -195,10 +196,12 @@ impl RpcClient {
                 tokio::time::sleep(ROUND_DELAY).await;
             }
             let server = servers.next();
-            let endpoint = transport
+            let mut endpoint = transport
                 .endpoint(&server)
-                .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?
-                .timeout(CALL_TIMEOUT);
+                .map_err(|_| RpcError::Invalid(format!("{server} is not a valid URL")))?;
+            if attempt < servers.len() {
+                endpoint = endpoint.timeout(CALL_TIMEOUT);
+            }
             let channel = match transport.connect(endpoint, CALL_TIMEOUT).await {
                 Ok(channel) => channel,
                 Err(error) => {
@@ -209,7 +212,7 @@ impl RpcClient {
             };
             let response = call(new_client(channel), self.request(message.clone()));
             let Ok(response) = timeout(RESPONSE_TIMEOUT, response).await else {
-                last_error = RpcError::unavailable(format!("the response from {server} stalled"));
+                last_error = RpcError::unavailable(format!("{server} did not respond in time"));
                 continue;
             };
             match response {
@@ -244,6 +247,9 @@ pub fn status_to_error(server: &str, status: &Status) -> ServerError {
 
 #[cfg(test)]
 mod tests {
+    use roost_api::accounts::ListDevicesRequest;
+    use roost_api::accounts::accounts_client::AccountsClient;
+
     use super::*;
 
     /// A peer port or another application's port counts as an unreachable server: the next server
@@ -283,6 +289,27 @@ mod tests {
         });
         let result = timeout(3 * RESPONSE_TIMEOUT, call).await;
         assert!(matches!(result, Ok(Ok(()))), "{result:?}");
+    }
+
+    /// A call that needs longer than usual, such as on a distant cluster, would otherwise fail on
+    /// every attempt.
+    #[tokio::test]
+    async fn second_round_waits_longer_for_a_response() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
+        let listener = listener.expect("a port should be free");
+        let address = listener.local_addr().expect("the listener should be bound");
+        let client = RpcClient::new(&[address.to_string()]).expect("the address should be valid");
+        let rounds = std::cell::Cell::new(0);
+        let call = client.call(AccountsClient::new, (), async |mut accounts, _| {
+            rounds.update(|rounds| rounds + 1);
+            tokio::time::pause();
+            let silent_call = accounts.list_devices(ListDevicesRequest::default());
+            let result = timeout(2 * CALL_TIMEOUT, silent_call).await;
+            tokio::time::resume();
+            result.map_or(Ok(Response::new(())), |it| it.map(|it| it.map(drop)))
+        });
+        assert!(matches!(call.await, Ok(())));
+        assert_eq!(rounds.get(), 2);
     }
 
     /// Failing over would not help: the request would only count against the rate limit again.
