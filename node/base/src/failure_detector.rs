@@ -163,15 +163,15 @@ impl ResponseTracker {
 
     /// Returns the time at which `node` counts as silent if a request made at `sent_at` is still
     /// pending. A node that responds to other requests for the shard is merely busy, so each
-    /// response extends this deadline.
+    /// response extends this deadline. On a slow network, a response may take `call_timeout_min`.
     #[must_use]
-    pub fn silent_at(&self, node: NodeId, sent_at: Instant) -> Instant {
+    pub fn silent_at(&self, node: NodeId, sent_at: Instant, call_timeout_min: Duration) -> Instant {
         let silent_since = if self.responder == Some(node) {
             self.last_response.max(sent_at)
         } else {
             sent_at
         };
-        silent_since + NODE_SILENCE_MAX
+        silent_since + NODE_SILENCE_MAX.max(call_timeout_min)
     }
 }
 
@@ -303,11 +303,23 @@ mod tests {
     fn responses_to_other_requests_extend_deadline() {
         let at = clock();
         let mut responses = ResponseTracker::new(at(0));
-        assert_eq!(responses.silent_at(node(1), at(10)), at(3_010));
+        assert_eq!(
+            responses.silent_at(node(1), at(10), Duration::ZERO),
+            at(3_010)
+        );
         responses.record(node(1), at(2_000));
-        assert_eq!(responses.silent_at(node(1), at(10)), at(5_000));
-        assert_eq!(responses.silent_at(node(1), at(4_000)), at(7_000));
-        assert_eq!(responses.silent_at(node(2), at(10)), at(3_010));
+        assert_eq!(
+            responses.silent_at(node(1), at(10), Duration::ZERO),
+            at(5_000)
+        );
+        assert_eq!(
+            responses.silent_at(node(1), at(4_000), Duration::ZERO),
+            at(7_000)
+        );
+        assert_eq!(
+            responses.silent_at(node(2), at(10), Duration::ZERO),
+            at(3_010)
+        );
     }
 
     #[test]

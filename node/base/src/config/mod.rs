@@ -258,7 +258,14 @@ impl Config {
 }
 
 impl Raft {
-    /// Adapts a timeout between nodes to the network. `timeout` must suit round trips of up to
+    /// Returns the time that any call to a node is given, whatever its caller asked for. It fits
+    /// five round trips, which is enough to find a shard's leader and commit a command.
+    #[must_use]
+    pub fn call_timeout_min(&self) -> Duration {
+        Duration::from_millis(self.election_timeout_ms / 2)
+    }
+
+    /// Adapts a wait that is not a call to the network. `timeout` must suit round trips of up to
     /// 100 ms, which corresponds to an election timeout of 1 s. Above that, it grows in proportion.
     #[must_use]
     pub fn scale(&self, timeout: Duration) -> Duration {

@@ -313,7 +313,7 @@ section! {
         /// Minimum election timeout. The default suits round-trip times between nodes of up to 20
         /// ms; on slower networks, use ten times the longest round-trip time. The heartbeat
         /// interval, the maximum election timeout and the threshold for a stalled sync are derived
-        /// from it. Above 1000, the timeouts for connections between nodes grow with it.
+        /// from it. Above 1000, the other timeouts between nodes grow with it.
         election_timeout_ms: u64 = 200, within 30..=10_000;
         /// Maximum total size of the Raft logs of all replicas on the node. Beyond it, the longest
         /// logs are purged first.

@@ -217,7 +217,6 @@ impl Controller {
             || !self.context.join_requests.pending().is_empty();
         let peer_ids = watched_peers(&placement, self.context.node_id, watches_all);
         self.router.replicas.peer_health.retain(&peer_ids);
-        let timeout = self.context.config.raft.scale(CLOCK_TIMEOUT);
         let readings = peer_ids.iter().map(|node| async {
             let sent_at = Instant::now();
             self.router.replicas.peer_health.record_probe(*node);
@@ -227,14 +226,13 @@ impl Controller {
             let response = self
                 .router
                 .peers
-                .call(*node, Lane::Control, timeout, request)
+                .call(*node, Lane::Control, CLOCK_TIMEOUT, request)
                 .await
                 .ok()?;
             let Some(response::Response::HealthProbeResponse(clock)) = response.response else {
                 return None;
             };
-            // The clock was read about half a round trip ago. The round trip takes at most
-            // `timeout`.
+            // The clock was read about half a round trip ago.
             let one_way_ms = u64::try_from(sent_at.elapsed().as_millis() / 2).unwrap_or(0);
             let reading = HealthReading {
                 wall_ms: clock.wall_ms.saturating_add(one_way_ms),

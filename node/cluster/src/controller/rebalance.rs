@@ -281,8 +281,9 @@ async fn has_no_files(router: &Router, placement: &Placement, node: NodeId) -> b
     let clock = Request {
         request: Some(request::Request::HealthProbe(HealthProbe {})),
     };
-    let timeout = router.context.config.raft.scale(FILES_QUERY_TIMEOUT);
-    let response = router.peers.call(node, Lane::Control, timeout, clock);
+    let response = router
+        .peers
+        .call(node, Lane::Control, FILES_QUERY_TIMEOUT, clock);
     let response = response.await.ok().and_then(|response| response.response);
     matches!(response, Some(response::Response::HealthProbeResponse(clock)) if !clock.has_files)
 }

@@ -59,7 +59,7 @@ pub const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Size of a message that needs a full-size packet, even on a network with jumbo frames.
 pub const FULL_PACKET_BYTES: usize = 10_000;
 
-/// Limits on a node's links. Every node uses the defaults; tests override them.
+/// Limits on a node's links. Only tests override the defaults, except as in [`LinkLimits::new`].
 #[derive(Clone, Copy, Debug)]
 pub struct LinkLimits {
     /// Maximum number of open calls to one node on one stream, enforced by both nodes. Above this
@@ -76,6 +76,20 @@ pub struct LinkLimits {
     pub redial_min_ms: u64,
     /// Maximum backoff before redialing a broken link, in milliseconds.
     pub redial_max_ms: u64,
+    /// Shortest deadline of a call. Shorter ones are extended, so that no caller has to know how
+    /// far apart the nodes are.
+    pub deadline_min: Duration,
+}
+
+impl LinkLimits {
+    /// Returns the limits for the round-trip time that the election timeout implies.
+    #[must_use]
+    pub fn new(raft: &config::Raft) -> Self {
+        Self {
+            deadline_min: raft.call_timeout_min(),
+            ..Self::default()
+        }
+    }
 }
 
 impl Default for LinkLimits {
@@ -91,6 +105,7 @@ impl Default for LinkLimits {
             // Shorter than the election timeout, so that a returning node is contacted by its
             // leader before it starts an election.
             redial_max_ms: 250,
+            deadline_min: Duration::ZERO,
         }
     }
 }
@@ -217,7 +232,8 @@ pub type PushSink = futures::channel::mpsc::UnboundedSender<Push>;
 
 /// Sends requests to other nodes.
 pub trait Peers: Send + Sync + 'static {
-    /// Sends a request to a node and waits for the response until the deadline.
+    /// Sends a request to a node and waits for the response until the deadline, which is at least
+    /// [`LinkLimits::deadline_min`].
     fn call(
         &self,
         node: NodeId,

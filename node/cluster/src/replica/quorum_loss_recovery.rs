@@ -275,8 +275,7 @@ impl Replicas {
         let request = Request {
             request: Some(request::Request::Status(StatusRequest {})),
         };
-        let timeout = self.context.config.raft.scale(PROBE_TIMEOUT);
-        let status = self.peers.call(node, Lane::Control, timeout, request);
+        let status = self.peers.call(node, Lane::Control, PROBE_TIMEOUT, request);
         // A status request may need the disk, so its failure alone does not prove that the node is
         // down.
         let (status, is_reachable) = tokio::join!(status, self.is_reachable(node));
@@ -310,8 +309,7 @@ impl Replicas {
         let request = Request {
             request: Some(request::Request::HealthProbe(HealthProbe {})),
         };
-        let timeout = self.context.config.raft.scale(PROBE_TIMEOUT);
-        let response = self.peers.call(node, Lane::Control, timeout, request);
+        let response = self.peers.call(node, Lane::Control, PROBE_TIMEOUT, request);
         response.await.is_ok()
     }
 }

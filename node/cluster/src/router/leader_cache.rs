@@ -170,7 +170,9 @@ impl LeaderSearch<'_> {
     /// passed.
     fn unresponsive_at(&self, node: NodeId, sent_at: Instant) -> Option<Instant> {
         let shards = self.leaders.pending.lock();
-        let deadline = shards.get(&self.shard)?.responses.silent_at(node, sent_at);
+        let raft = &self.leaders.replicas.context.config.raft;
+        let responses = shards.get(&self.shard)?.responses;
+        let deadline = responses.silent_at(node, sent_at, raft.call_timeout_min());
         Some(deadline).filter(|at| *at > Instant::now())
     }
 

@@ -63,8 +63,7 @@ impl Router {
             shard: shard.0,
             replicas: replicas.collect(),
         });
-        let timeout = self.context.config.raft.scale(RECORD_TIMEOUT);
-        let proposal = self.propose(ShardId::META, command, timeout);
+        let proposal = self.propose(ShardId::META, command, RECORD_TIMEOUT);
         proposal.await.map(drop)
     }
 }

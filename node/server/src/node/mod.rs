@@ -383,7 +383,7 @@ fn open_links(bootstrap: &Arc<Bootstrap>, cluster_id: String) -> Links {
     );
     Links::new(
         context.node_id,
-        LinkLimits::default(),
+        LinkLimits::new(&context.config.raft),
         Arc::new(dialer),
         rand::random(),
         context.shutdown.clone(),

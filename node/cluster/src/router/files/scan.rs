@@ -168,11 +168,7 @@ impl<'r> Scanner<'r> {
             .map(|file| (file.id.to_string(), file.owner.clone()))
             .unzip();
         let request = shard_request::Request::FindRequiredMedia(FindRequiredMedia { ids, owners });
-        match self
-            .router
-            .request(shard, request, self.leader_timeout())
-            .await
-        {
+        match self.router.request(shard, request, LEADER_TIMEOUT).await {
             Ok(shard_response::Response::MediaLookupResponse(response)) => {
                 let required_ids = BTreeSet::from_iter(response.ids);
                 files.retain(|file| required_ids.contains(&file.id.to_string()));
@@ -220,13 +216,9 @@ impl<'r> Scanner<'r> {
         }
     }
 
-    fn leader_timeout(&self) -> Duration {
-        self.router.context.config.raft.scale(LEADER_TIMEOUT)
-    }
-
     /// Whether the meta shard confirms that the cluster has no nodes beyond those in `placement`.
     async fn has_all_nodes(&self, placement: &Placement) -> bool {
-        let latest = self.router.refresh_placement(self.leader_timeout()).await;
+        let latest = self.router.refresh_placement(LEADER_TIMEOUT).await;
         latest.is_ok_and(|it| {
             it.nodes()
                 .keys()
@@ -249,7 +241,7 @@ impl<'r> Scanner<'r> {
                     id: file.id.to_string(),
                     step: Some(change_media::Step::SetLost(is_lost)),
                 });
-                self.router.propose(shard, command, self.leader_timeout())
+                self.router.propose(shard, command, LEADER_TIMEOUT)
             });
         // The next scan repeats any proposal that fails.
         join_all(proposals).await;

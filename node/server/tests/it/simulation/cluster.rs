@@ -69,6 +69,9 @@ pub(super) struct Layout {
     pub(super) announces_stores: bool,
     /// Whether logs are purged every [`PURGE_INTERVAL`], so that short faults lead to snapshots.
     pub(super) has_short_logs: bool,
+    /// Round-trip time between nodes in milliseconds, in addition to a few random ones. The election
+    /// timeout is set for it as the manual says.
+    pub(super) round_trip_ms: u64,
 }
 
 /// The cluster. Nodes are numbered from 0.
@@ -108,11 +111,8 @@ impl Cluster {
     /// offsets.
     pub(super) async fn start(seed: u64, offsets_ms: [u64; NODES]) -> Self {
         let layout = Layout {
-            nodes: NODES,
-            shards: SHARDS,
-            zones: 0,
-            announces_stores: false,
             has_short_logs: true,
+            ..Layout::SMALL
         };
         Self::start_with(seed, layout, &offsets_ms).await
     }
@@ -129,7 +129,7 @@ impl Cluster {
             bytes::Bytes::new(),
         );
         let cluster = Self {
-            network: Network::new(seed, LinkLimits::default()),
+            network: Network::new(seed, LinkLimits::new(&layout.config(node_id(0)).raft)),
             observer: RefCell::default(),
             store_counts: Arc::default(),
             layout,
@@ -138,7 +138,8 @@ impl Cluster {
             nodes: RefCell::default(),
             skip_syncs: Cell::new(false),
         };
-        cluster.network.set_delay(0..=3);
+        let delay_ms = layout.round_trip_ms / 2;
+        cluster.network.set_delay(delay_ms..=delay_ms + 3);
         for index in 0..layout.nodes {
             let id = node_id(index);
             let offset_ms = offsets_ms.get(index).copied().unwrap_or(0);
@@ -415,7 +416,7 @@ impl Cluster {
             )
         };
         let shutdown = CancellationToken::new();
-        let config = config(id);
+        let config = self.layout.config(id);
         let cached = value::get(&disk, &Key::ClusterCache).expect("this row is never corrupted");
         let cluster: ClusterState =
             cached.unwrap_or_else(|| roost_state::placement::initial_state(&self.plan));
@@ -652,6 +653,16 @@ fn node_id(index: usize) -> NodeId {
 }
 
 impl Layout {
+    /// Three nearby nodes, each with a replica of every shard.
+    pub(super) const SMALL: Self = Self {
+        nodes: NODES,
+        shards: SHARDS,
+        zones: 0,
+        announces_stores: false,
+        has_short_logs: false,
+        round_trip_ms: 0,
+    };
+
     fn node_record(self, index: usize) -> NodeRecord {
         let id = node_id(index);
         let zone = index
@@ -670,23 +681,23 @@ impl Layout {
             ..NodeRecord::default()
         }
     }
-}
 
-fn config(id: NodeId) -> Config {
-    let mut config = Config {
-        name: id.to_string(),
-        // This directory does not exist and is never created.
-        data_dir: PathBuf::from("/nonexistent/simulated"),
-        ..Config::default()
-    };
-    config.cluster.shards = SHARDS;
-    config.cluster.replace_after_ms = REPLACE_AFTER.as_millis() as u64;
-    config.queue.body_bytes_max = BODY_BYTES_MAX as u64;
-    // Make the file cleaner and the scrub run every ten seconds.
-    config.storage.purge_deadline_ms = 600_000;
-    // Halve the heartbeat rate, because heartbeats are most of an idle cluster's work.
-    config.raft.election_timeout_ms = 400;
-    config
+    fn config(self, id: NodeId) -> Config {
+        let mut config = Config {
+            name: id.to_string(),
+            // This directory does not exist and is never created.
+            data_dir: PathBuf::from("/nonexistent/simulated"),
+            ..Config::default()
+        };
+        config.cluster.shards = SHARDS;
+        config.cluster.replace_after_ms = REPLACE_AFTER.as_millis() as u64;
+        config.queue.body_bytes_max = BODY_BYTES_MAX as u64;
+        // Make the file cleaner and the scrub run every ten seconds.
+        config.storage.purge_deadline_ms = 600_000;
+        // Halve the heartbeat rate, because heartbeats are most of an idle cluster's work.
+        config.raft.election_timeout_ms = (10 * self.round_trip_ms).max(400);
+        config
+    }
 }
 
 async fn send_heartbeats(replicas: Arc<Replicas>) {

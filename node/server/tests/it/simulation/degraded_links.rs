@@ -133,21 +133,59 @@ async fn uniformly_narrow_links_cause_no_elections() {
     assert_eq!(terms(&cluster), terms_before);
 }
 
+/// Every timeout between nodes allows for the round trips that the election timeout implies.
+#[tokio::test(start_paused = true)]
+async fn distant_nodes_join_split_and_replace_disks() {
+    for round_trip_ms in [300, 600, 1_000] {
+        let layout = Layout {
+            announces_stores: true,
+            round_trip_ms,
+            ..Layout::SMALL
+        };
+        let cluster = start_with(layout).await;
+        let wait_for = async |goal: &str, is_reached: &dyn Fn() -> bool| {
+            let deadline = Instant::now() + Duration::from_millis(round_trip_ms) * 500;
+            while !(is_reached() && cluster.is_healthy()) {
+                let problems = cluster.health_problems();
+                assert!(
+                    Instant::now() < deadline,
+                    "{round_trip_ms} ms, {goal}: {problems:?}"
+                );
+                sleep(REQUEST_INTERVAL).await;
+            }
+        };
+        let router = |node| cluster.router(node).expect("the node is running");
+        wait_for("bootstrap", &|| true).await;
+        cluster.add_node(&router(0)).await;
+        wait_for("join", &|| !router(NODES).replicas.all().is_empty()).await;
+        cluster.set_shard_target(SHARDS + 1).await;
+        let has_split = || (0..=NODES).all(|node| router(node).placement().shards > SHARDS);
+        wait_for("split", &has_split).await;
+        cluster.crash(0, 0);
+        cluster.wipe(0);
+        cluster.power_on(0).await;
+        wait_for("new disk", &|| router(0).readiness().is_ok()).await;
+        let (outage, _) = observe(&cluster, &[0, 1, 2, 3], OUTAGE_MAX).await;
+        assert!(
+            outage < OUTAGE_MAX,
+            "{round_trip_ms} ms: a wait of {outage:?}"
+        );
+        stop(&cluster);
+    }
+}
+
 async fn start() -> Cluster {
-    let layout = Layout {
-        nodes: NODES,
-        shards: SHARDS,
-        zones: 0,
-        announces_stores: false,
-        has_short_logs: false,
-    };
+    start_with(Layout::SMALL).await
+}
+
+async fn start_with(layout: Layout) -> Cluster {
     let cluster = Cluster::start_with(1 + roost_cluster::testing::seed(), layout, &[]).await;
     sleep(SETTLE_TIME).await;
     cluster
 }
 
 fn stop(cluster: &Cluster) {
-    (0..NODES).for_each(|node| cluster.crash(node, 0));
+    (0..cluster.node_count()).for_each(|node| cluster.crash(node, 0));
 }
 
 fn degrade(cluster: &Cluster, paths: &[(usize, usize)], degradation: Degradation) {

@@ -19,6 +19,7 @@ const LAYOUT: Layout = Layout {
     zones: 3,
     announces_stores: true,
     has_short_logs: true,
+    round_trip_ms: 0,
 };
 /// Time after which the cluster's shards have quiesced.
 const IDLE_TIME: Duration = Duration::from_secs(10);

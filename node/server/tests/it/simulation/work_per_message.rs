@@ -165,11 +165,8 @@ async fn measure(load: Load, counters: &Counters) -> [f64; 5] {
 
 async fn set_up(load: Load) -> (Scenario, Vec<Account>) {
     let layout = Layout {
-        nodes: NODES,
         shards: load.shards,
-        zones: 0,
-        announces_stores: false,
-        has_short_logs: false,
+        ..Layout::SMALL
     };
     let cluster = Cluster::start_with(1, layout, &[]).await;
     let scenario = Scenario::on_cluster(plan(1), cluster, &mut StdRng::seed_from_u64(1)).await;
