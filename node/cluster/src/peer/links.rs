@@ -177,7 +177,7 @@ impl Links {
             .try_acquire(&request)
             .ok_or(Error::Overloaded(local_node))?;
         let _open_call = GaugeGuard::new(&link.open_calls);
-        let deadline = deadline.max(self.0.limits.deadline_min);
+        let deadline = self.0.limits.extend(deadline, lane);
         let response = tokio::time::timeout(deadline, service.call(local_node, request));
         match self.0.shutdown.run_until_cancelled(response).await {
             Some(response) => response.map_err(|_| Error::TimedOut(local_node)),
@@ -200,7 +200,7 @@ impl Links {
         let _open_call = GaugeGuard::new(&link.open_calls);
         let caller = link.caller.lock().clone().ok_or(Error::Unreachable(node))?;
         let setup = setup(&caller)?;
-        let deadline = deadline.max(self.0.limits.deadline_min);
+        let deadline = self.0.limits.extend(deadline, lane);
         let response = caller
             .call(self.allocate_id(), deadline, request, credit)
             .await?;

@@ -90,6 +90,15 @@ impl LinkLimits {
             ..Self::default()
         }
     }
+
+    /// Applies [`LinkLimits::deadline_min`]. A bulk call gets four times as long, because it may
+    /// have to wait for its link to open, and then for TCP's slow start (RFC 5681, section 3.1).
+    fn extend(&self, deadline: Duration, lane: Lane) -> Duration {
+        deadline.max(match lane {
+            Lane::Control | Lane::Traffic => self.deadline_min,
+            Lane::Bulk => self.deadline_min * 4,
+        })
+    }
 }
 
 impl Default for LinkLimits {

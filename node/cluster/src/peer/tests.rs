@@ -900,6 +900,27 @@ async fn abandoned_attachment_is_detached() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn short_deadline_is_extended_to_the_round_trips_of_its_lane() {
+    let round_trip = Duration::from_millis(600);
+    let raft = roost_base::config::Raft {
+        election_timeout_ms: 6_000,
+        ..Default::default()
+    };
+    let network = Network::new(1, LinkLimits::new(&raft));
+    network.serve(node(2), Arc::new(FakeService::default()));
+    let links = network.links(node(1), CancellationToken::new());
+    links.set_local_service(Arc::new(FakeService::default()));
+    for (lane, round_trips) in [(Lane::Control, 5), (Lane::Traffic, 5), (Lane::Bulk, 20)] {
+        for target in [node(1), node(2)] {
+            let started_at = Instant::now();
+            let result = links.call(target, lane, round_trip, raft_request(HANGING_REPLICA));
+            assert_eq!(result.await, Err(Error::TimedOut(target)));
+            assert_eq!(started_at.elapsed(), round_trip * round_trips, "{lane:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_calls_itself_without_network() {
     let network = Network::new(1, limits());
     let links = network.links(node(1), CancellationToken::new());
