@@ -57,9 +57,22 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
 /// See [`upgrade`].
 pub(crate) fn run_long(workspace: &Workspace) -> Result<()> {
     let args = |scenarios, seed, hold| ["--scenario", scenarios, "--seed", seed, "--hold", hold];
-    run_with(workspace, &args(LONG_SCENARIOS, "2", "6"))?;
+    run_with(workspace, &args(LONG_SCENARIOS, "2", "17"))?;
+    detect_false_verdict(workspace)?;
     run_with(workspace, &args(HISTORY_SCENARIOS, "4", "2"))?;
     upgrade(workspace, &["--seed", "3"])
+}
+
+/// Shows that the checks of the operator's view can fail. If the nodes always say `healthy`, they
+/// approve a second stop, and then deny the outage.
+fn detect_false_verdict(workspace: &Workspace) -> Result<()> {
+    let mut command = prepare_command(workspace, &["--scenario", "kill-one", "--hold", "0"])?;
+    let output = command.env("ROOST_FAILPOINT", "always-healthy").output()?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    for failure in ["approved an unsafe stop", "said `healthy`"] {
+        ensure!(text.contains(failure), "no node {failure}:\n{text}");
+    }
+    Ok(())
 }
 
 /// Runs the `mixed-versions` scenario with a second binary whose formats actually differ from the

@@ -80,7 +80,7 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
         {
             replicas_s.get_or_insert(start.elapsed().as_secs_f64());
         }
-        Ok(status.nodes.iter().all(|node| node.problem.is_empty()))
+        Ok(status.problems.is_empty())
     });
     let repair = repair.await?;
     let files_s = start.elapsed().as_secs_f64();

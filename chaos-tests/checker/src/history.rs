@@ -244,6 +244,17 @@ pub enum Event {
     FaultEnded,
     /// All nodes are ready again, and all links are healthy.
     Recovered,
+    /// A node has responded to a status request.
+    Verdict {
+        /// The node's number.
+        node: u16,
+        /// Whether it said `healthy`.
+        is_healthy: bool,
+        /// The codes of the problems that it reported.
+        problems: Vec<String>,
+        /// Time since the request was sent, in microseconds.
+        took_us: u64,
+    },
 }
 
 /// One line of a history.

@@ -122,7 +122,8 @@ impl HistoryIndex {
             | Event::LeaderKilled { .. }
             | Event::FaultVerified { .. }
             | Event::FaultEnded
-            | Event::Recovered => {}
+            | Event::Recovered
+            | Event::Verdict { .. } => {}
             Event::Started {
                 client,
                 device,

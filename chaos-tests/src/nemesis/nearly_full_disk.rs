@@ -106,8 +106,12 @@ impl Fault for NearlyFullDisk {
                 let waiting = ctx.cluster.metric(self.node, WAITING_METRIC).await;
                 let is_counted = waiting.is_ok_and(|count| count > Some(0.0));
                 let status = ctx.cluster.admin()?.status().await;
-                let warnings = status.map(|it| it.warnings).unwrap_or_default();
-                Ok(warnings.into_iter().find(is_reason).filter(|_| is_counted))
+                let problems = status.map(|it| it.problems).unwrap_or_default();
+                Ok(problems
+                    .into_iter()
+                    .map(|it| it.message)
+                    .find(is_reason)
+                    .filter(|_| is_counted))
             })
             .await
         })

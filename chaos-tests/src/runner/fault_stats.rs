@@ -283,6 +283,18 @@ pub fn summarize(all_stats: &[FaultStats]) -> Vec<FaultSummary> {
 /// without a majority.
 #[must_use]
 pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
+    let spans_without_majority = majority_loss_spans(history);
+    let pieces = find_all_outages(history, shards)
+        .into_iter()
+        .flat_map(|outage| {
+            let spans = outage.span.subtract(&spans_without_majority);
+            spans.into_iter().map(move |span| Outage { span, ..outage })
+        });
+    pieces.collect()
+}
+
+/// Returns the intervals in which a shard did not respond to a pending message.
+pub(super) fn find_all_outages(history: &[Record], shards: u32) -> Vec<Outage> {
     let mut backlogs: BTreeMap<u32, ShardBacklog> = BTreeMap::new();
     let mut outages = Vec::new();
     let end = history.last().map_or(0, |record| record.at_us);
@@ -321,12 +333,7 @@ pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
             outages.push(Outage { shard, span });
         }
     }
-    let spans_without_majority = majority_loss_spans(history);
-    let pieces = outages.into_iter().flat_map(|outage| {
-        let spans = outage.span.subtract(&spans_without_majority);
-        spans.into_iter().map(move |span| Outage { span, ..outage })
-    });
-    pieces.collect()
+    outages
 }
 
 /// Whether messages to this user have accurate timestamps and can serve as latency samples. The SDK

@@ -12,6 +12,7 @@ pub mod fault_catalog;
 pub mod fault_requirements;
 pub mod fault_stats;
 pub mod matrix;
+mod operator_view;
 mod participants;
 pub mod report;
 pub mod scenario;
@@ -26,6 +27,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use fault_requirements::Requirements;
+use operator_view::Observers;
 use participants::Participants;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -306,9 +308,13 @@ async fn run_workloads(
     };
     let sign_up = sms_inbox.map(|sms_inbox| sign_up_workload(ctx, &servers, sms_inbox));
     let sign_up = sign_up.transpose()?;
+    let observers = Observers::new(&ctx.cluster, 1..=ctx.nodes())?;
     let (stop_tx, stop_rx) = watch::channel(false);
     let faults = async {
-        let result = run_faults(options, ctx, &workload).await;
+        let result = tokio::select! {
+            result = run_faults(options, ctx, &workload) => result,
+            never = observers.record_verdicts(&history) => match never {},
+        };
         stop_tx.send_replace(true);
         result
     };
@@ -365,6 +371,9 @@ async fn run_workloads(
         totals.accepted, totals.received
     ));
     drain(ctx, &servers, participants).await?;
+    Observers::running(ctx, &[])?
+        .wait_until_healthy(&[])
+        .await?;
     Ok(files)
 }
 

@@ -7,7 +7,7 @@ use crate::workload::{MediaUser, MediaWorkload, SdkKind, SdkWorkload, XmppPair};
 use roost_test_harness::test_cluster::TestCluster;
 use roost_test_harness::xmpp_client::Account;
 
-/// Number of users in the main workload.
+/// Number of users in the main workload. Every shard has at least one of them.
 const USERS: u32 = 10;
 
 /// The users of the main workload, and those with special roles.

@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
 use super::fault_catalog::FaultSpec;
+use super::operator_view::{self, DETECTION_TIME, Observers};
 use super::{
     LIVENESS_ACCEPTED_MIN, LIVENESS_DELIVERED_MIN, LIVENESS_TIMEOUT, Options, RECOVERY_TIMEOUT,
     log_progress,
@@ -43,6 +44,11 @@ pub(super) async fn run_faults(
                 .await
                 .with_context(|| spec.name)?;
             wait_for_fault_free_progress(workload).await?;
+            // Refusals are reported for ten more seconds. A short run waits for that only once.
+            let ignored = (options.hold < DETECTION_TIME).then_some("requests_refused");
+            let observers = Observers::running(ctx, &[])?;
+            let result = observers.wait_until_healthy(ignored.as_slice()).await;
+            result.with_context(|| spec.name)?;
         }
         if Instant::now() >= deadline {
             return Ok(());
@@ -115,7 +121,7 @@ async fn inject_and_heal(
         // under the fault.
         Ok(())
     } else {
-        hold_fault(options, ctx, workload, fault.as_mut()).await
+        hold_and_stop_node(options, ctx, workload, fault.as_mut()).await
     };
     ctx.cluster.history.record(Event::FaultEnded);
     // Heal even after a failure, so that later errors have only one possible cause.
@@ -155,6 +161,27 @@ impl Traffic {
         self.accepted - baseline.accepted >= LIVENESS_ACCEPTED_MIN
             && self.delivered - baseline.delivered >= LIVENESS_DELIVERED_MIN
     }
+}
+
+/// Holds the fault, and then also stops a node that it does not target, if that is approved.
+async fn hold_and_stop_node(
+    options: &Options,
+    ctx: &mut FaultContext,
+    workload: &Workload,
+    fault: &mut dyn Fault,
+) -> Result<()> {
+    // A status request is slow while a node is unreachable, so the likely answer is fetched early.
+    let observers = Observers::running(ctx, &fault.targets())?;
+    let (result, stops) = tokio::join!(
+        hold_fault(options, ctx, workload, fault),
+        observers.approved_stops()
+    );
+    result?;
+    if stops.is_empty() || !fault.keeps_majority() {
+        return Ok(());
+    }
+    let observers = Observers::running(ctx, &fault.targets())?;
+    operator_view::stop_approved_node(ctx, &observers, workload).await
 }
 
 /// Waits until the hold time has elapsed, the fault has completed its steps, and enough messages

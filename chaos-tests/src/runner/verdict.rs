@@ -5,13 +5,13 @@ use anyhow::Result;
 use super::fault_stats::FaultStats;
 use super::{
     LIVENESS_ACCEPTED_MIN, LIVENESS_DELIVERED_MIN, Options, SHARDS, Verdict, fault_stats,
-    log_progress, report,
+    log_progress, operator_view, report,
 };
 use crate::nemesis::{self, FaultContext};
 use roost_checker as checker;
 
 /// Longest allowed outage of a shard with a majority. Typical outages are far shorter.
-const UNAVAILABLE_MAX_MS: u64 = 30_000;
+pub(super) const UNAVAILABLE_MAX_MS: u64 = 30_000;
 /// Longest allowed outage under [`FAILOVER_FAULTS`], which only take out a leader. The limit is ten
 /// times the typical outage.
 const FAILOVER_UNAVAILABLE_MAX_MS: u64 = 10_000;
@@ -47,6 +47,12 @@ pub(super) async fn evaluate(
     failures.extend(check_liveness(&all_stats));
     failures.extend(check_failover_time(&all_stats));
     failures.extend(check_divergence(&ctx));
+    let all_outages = fault_stats::find_all_outages(&history, SHARDS);
+    failures.extend(operator_view::check_verdicts(
+        &history,
+        &all_outages,
+        &all_stats,
+    ));
     let verdict = Verdict::new(options, &history, violations, all_stats, &outages, failures);
     // The joined names of several faults can be too long for a file name.
     let name: String = options.scenario.name.chars().take(NAME_MAX).collect();

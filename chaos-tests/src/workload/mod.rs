@@ -75,16 +75,23 @@ pub struct Totals {
 }
 
 /// Progress counters of a workload.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Progress {
-    accepted: AtomicU64,
+    /// Number of messages accepted for each user.
+    accepted_by_user: BTreeMap<String, AtomicU64>,
     delivered: AtomicU64,
 }
 
 impl Progress {
     /// Returns the number of messages accepted so far.
     pub fn accepted(&self) -> u64 {
-        self.accepted.load(Ordering::SeqCst)
+        self.accepted_by_user().into_iter().sum()
+    }
+
+    /// Returns the number of messages accepted so far for each user, always in the same order.
+    pub fn accepted_by_user(&self) -> Vec<u64> {
+        let counts = self.accepted_by_user.values();
+        counts.map(|count| count.load(Ordering::SeqCst)).collect()
     }
 
     /// Returns the number of entries received so far, including redeliveries after a crash.
@@ -97,8 +104,6 @@ impl Progress {
 struct SharedState {
     history: History,
     servers: Servers,
-    /// Number of messages accepted for each user.
-    accepted_by_user: BTreeMap<String, AtomicU64>,
     active_senders: watch::Sender<usize>,
     /// Set when the senders must stop. Holds the deadline for every device to receive every
     /// message.
@@ -207,12 +212,8 @@ async fn run_devices(shared: Arc<SharedState>, devices: Vec<Credentials>) -> Res
     if let Some(error) = deadline_error {
         return Err(error);
     }
-    let accepted = shared
-        .accepted_by_user
-        .values()
-        .map(|user| user.load(Ordering::SeqCst));
     Ok(Totals {
-        accepted: accepted.sum(),
+        accepted: shared.progress.accepted(),
         received,
     })
 }
@@ -228,13 +229,14 @@ impl SharedState {
         Self {
             history: history.clone(),
             servers: servers.clone(),
-            accepted_by_user: devices
-                .iter()
-                .map(|device| (device.user.clone(), AtomicU64::new(0)))
-                .collect(),
             active_senders: watch::Sender::new(devices.len()),
             stop,
-            progress: Arc::default(),
+            progress: Arc::new(Progress {
+                accepted_by_user: (devices.iter())
+                    .map(|device| (device.user.clone(), AtomicU64::new(0)))
+                    .collect(),
+                delivered: AtomicU64::new(0),
+            }),
             deadline: Instant::now() + config.timeout,
             config,
             rate: None,
@@ -259,6 +261,6 @@ impl SharedState {
     }
 
     fn accepted_for(&self, user: &str) -> u64 {
-        self.accepted_by_user[user].load(Ordering::SeqCst)
+        self.progress.accepted_by_user[user].load(Ordering::SeqCst)
     }
 }

@@ -97,7 +97,7 @@ async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Res
 /// Returns a device's recipients. In a continuous workload, these are its neighbors in the user
 /// list, so that conversations go both ways; otherwise, all other users.
 fn choose_recipients(shared: &SharedState, device: &Credentials) -> Vec<String> {
-    let mut recipients: Vec<String> = shared.accepted_by_user.keys().cloned().collect();
+    let mut recipients: Vec<String> = shared.progress.accepted_by_user.keys().cloned().collect();
     let own_index = recipients.iter().position(|user| *user == device.user);
     if let Some(own_index) = own_index {
         recipients.rotate_left(own_index);
@@ -206,8 +206,7 @@ fn record_accepted(shared: &SharedState, response: SendResult) -> Result<Option<
     if !response.is_accepted() {
         bail!("{} was rejected: {:?}", response.id, response.error);
     }
-    shared.accepted_by_user[response.to.as_str()].fetch_add(1, Ordering::SeqCst);
-    shared.progress.accepted.fetch_add(1, Ordering::SeqCst);
+    shared.progress.accepted_by_user[response.to.as_str()].fetch_add(1, Ordering::SeqCst);
     Ok(Some(response))
 }
 

@@ -81,6 +81,8 @@ failpoints! {
     MoveWithoutFiles = "move-without-files",
     /// A message is accepted even if its content is invalid.
     ContentUnchecked = "content-unchecked",
+    /// The verdict is always `healthy`, and every node may stop.
+    AlwaysHealthy = "always-healthy",
 }
 
 /// Returns the failpoint enabled in this process, if any.

@@ -11,6 +11,7 @@ pub mod failure_detector;
 pub mod ids;
 pub mod logging;
 pub mod metrics;
+pub mod problems;
 pub mod rate_limiters;
 pub mod stderr;
 pub mod versions;

@@ -11,9 +11,10 @@ Exit codes:
   0   success
   1   rejected permanently (the error message gives the reason)
   2   internal error
+  3   the cluster is degraded (`roost status --check`)
   4   timed out or rate limited; retry with the same id, as messages may have been accepted
   64  invalid usage or configuration
-  69  no server is reachable, or the shard has no quorum
+  69  no server is reachable, or a shard is unavailable
   77  invalid or missing credentials, PIN or admin token";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +22,7 @@ pub(crate) enum Exit {
     Done,
     Rejected,
     Internal,
+    Degraded,
     TimedOut,
     Usage,
     Unavailable,
@@ -33,6 +35,7 @@ impl Exit {
             Self::Done => 0,
             Self::Rejected => 1,
             Self::Internal => 2,
+            Self::Degraded => 3,
             Self::TimedOut => 4,
             Self::Usage => 64,
             Self::Unavailable => 69,

@@ -522,6 +522,8 @@ fn formats_status_as_json() {
         }],
         active_level: 1,
         backup_ms: 2_000,
+        verdict: admin::Verdict::Degraded.into(),
+        problems: vec![problem("node-2 is not responding")],
         ..admin::StatusResponse::default()
     };
     let expected = json!({
@@ -541,8 +543,13 @@ fn formats_status_as_json() {
         "target_shards": 0,
         "active_level": 1,
         "backup_ms": 2_000,
-        "healthy": true,
-        "problems": [],
+        "verdict": "degraded",
+        "healthy": false,
+        "problems": [{
+            "code": "node_unreachable", "verdict": "degraded", "nodes": [], "shards": [],
+            "message": "node-2 is not responding",
+            "runbook": "docs/operate/runbook.md#roostnodedown",
+        }],
         "files": { "missing_copies": 0, "lost": 0 },
         "recoveries": [{ "shard": u32::MAX, "node": "node-1", "at_ms": 1_000 }],
     });
@@ -555,6 +562,16 @@ moves are paused; see `roost shard resume-moves`
 shard meta lost quorum and was recovered from node-1 at 1970-01-01T00:00:01Z
 ";
     assert!(text.contains(expected_text), "{text}");
+    let expected_end = "\
+problem node_unreachable: node-2 is not responding
+  see docs/operate/runbook.md#roostnodedown
+DEGRADED: node_unreachable
+";
+    assert!(text.ends_with(expected_end), "{text}");
+}
+
+fn problem(message: &str) -> admin::Problem {
+    roost_base::problems::Code::NodeUnreachable.problem(message.to_owned())
 }
 
 /// Node names default to the hostname, and several nodes may share a host.
@@ -610,6 +627,7 @@ fn top_shows_rates_and_problems() {
     let snapshot = |load| admin::StatusResponse {
         nodes: vec![node("1", Some(load)), node("2", None)],
         shards: vec![shard(0, "1"), shard(1, "")],
+        problems: vec![problem("node-2 is down")],
         warnings: vec!["a long warning ".repeat(10)],
         ..admin::StatusResponse::default()
     };
@@ -625,7 +643,7 @@ fn top_shows_rates_and_problems() {
     for expected in [
         "2 shards, 1 without a leader",
         "accepted 300/s",
-        "shard 1 has no leader",
+        "node-2 is down",
         "... see `roost status`",
         "not responding",
     ] {

@@ -49,7 +49,7 @@ impl ServiceHandle {
     /// `UNAVAILABLE` if the node has not joined its cluster yet.
     pub fn sessions(&self) -> Result<&Arc<Sessions>, Error> {
         const NOT_READY: &str = "the node is waiting for its cluster; see /readyz";
-        let not_ready = || client_errors::retryable(Code::Unavailable, NOT_READY, 0);
+        let not_ready = || client_errors::throttled(Code::Unavailable, NOT_READY, 0);
         self.sessions.get().ok_or_else(not_ready)
     }
 

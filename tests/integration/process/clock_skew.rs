@@ -88,12 +88,9 @@ async fn clock_ten_years_ahead_does_not_expire_messages() -> Result<()> {
             let node = node.context("the node is missing from the cluster status")?;
             let mut leaders = status.shards.iter().map(|shard| &shard.leader);
             let has_stepped_down = leaders.all(|leader| !leader.is_empty() && *leader != node.id);
-            Ok(has_stepped_down.then(|| {
-                println!(
-                    "the node has stepped down from all shards; warnings: {:?}",
-                    status.warnings
-                )
-            }))
+            let mut problems = status.problems.iter();
+            let is_reported = problems.any(|it| it.code == "clock_skew" && it.nodes == [&*node.id]);
+            Ok((has_stepped_down && is_reported).then_some(()))
         },
     )
     .await?;

@@ -59,6 +59,7 @@ mod transport_encryption;
 mod unauthenticated_attacks;
 mod unavailable_shard;
 mod upgrades;
+mod verdict;
 mod web_app;
 mod xmpp;
 mod xmpp_replies_and_edits;

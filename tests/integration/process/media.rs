@@ -776,9 +776,9 @@ async fn mistakes_with_the_bucket_are_reported_and_reversible() -> Result<()> {
     let status = admin.status().await?;
     ensure!(
         status
-            .warnings
+            .problems
             .iter()
-            .any(|warning| warning.contains("pictures/typo"))
+            .any(|problem| problem.message.contains("pictures/typo"))
     );
     poll_until(STEP_TIMEOUT, "tiering to be refused", async || {
         Ok(cluster
@@ -971,7 +971,7 @@ async fn operator_commands_account_for_files() -> Result<()> {
     }
     expect_output(
         &["status"],
-        "DEGRADED: node-2 has yet to copy user files: 1; node-3",
+        "files_missing: node-3 has yet to copy user files: 1",
     )
     .await?;
     expect_output(&dry_run, "no other responding node has: 1").await?;
@@ -1000,11 +1000,7 @@ async fn operator_commands_account_for_files() -> Result<()> {
 
     let saved = |node| cluster.directory().join(format!("media-{node}"));
     (1..=3).try_for_each(|node| fs::rename(media(node), saved(node)))?;
-    expect_output(
-        &["status"],
-        "1 user file lost; see `roost lost-files` and RoostFilesLost in the runbook\nhealthy",
-    )
-    .await?;
+    expect_output(&["status"], "files_lost: 1 user file lost").await?;
     fs::rename(saved(1), media(1))?;
     expect_output(&["status", "--json"], r#"{"lost":0,"missing_copies":0}"#).await?;
     ensure!(count_copies(&cluster, &[1, 2, 3])? == 3);

@@ -209,8 +209,8 @@ async fn follower_does_not_fill_a_smaller_disk() -> Result<()> {
     .await?;
     poll_until(STEP_TIMEOUT, "the small node's warning", async || {
         let status = fixture.cluster.admin()?.status().await?;
-        let mut warnings = status.warnings.into_iter();
-        Ok(warnings.find(|warning| warning.contains("stopped storing")))
+        let mut problems = status.problems.into_iter();
+        Ok(problems.find(|problem| problem.message.contains("stopped storing")))
     })
     .await?;
     // `ok-to-stop` would otherwise count on this node.

@@ -399,6 +399,9 @@ section! {
         /// (contract C5). This includes the Raft log, so a node that was offline for more than a
         /// third of this time catches up from a snapshot.
         purge_deadline_ms: u64 = HOUR, within 6 * SECOND..=30 * DAY;
+        /// Age of the latest backup above which the cluster is degraded. It applies once the first
+        /// backup has been taken. 0 disables the check.
+        backup_age_max_ms: u64 = 26 * HOUR, within 0..=400 * DAY;
     }
 }
 

@@ -396,6 +396,14 @@ metrics! {
         "Accepted canary messages that did not arrive even though a later one did. If nonzero, \
          Roost has lost a message."
 
+    // The cluster's health, reported by the nodes of the meta shard.
+    Gauge VERDICT = "roost_cluster_verdict", Count;
+        "The cluster's health as this node sees it: 1 healthy, 2 degraded, 3 unavailable, or 0 if \
+         this node does not compute it. A node that is cut off sees less, so use the lowest \
+         positive value."
+    Gauge PROBLEMS = "roost_cluster_problems", Count, by "code";
+        "Problems behind this node's verdict, by code. The runbook lists the codes."
+
     // Node-wide metrics.
     Gauge CERTIFICATE_EXPIRY = "roost_node_certificate_expiry_timestamp_seconds", Seconds;
         "Expiry time of the TLS certificate for client connections, in seconds since the Unix \

@@ -11,7 +11,7 @@ use roost_proto::admin::{Node, Shard, ShardLoss, StatusResponse};
 use roost_proto::storage::NodeState;
 use serde_json::json;
 
-use crate::admin::status::{fault_tolerance_caution, problems};
+use crate::admin::status::fault_tolerance_caution;
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
@@ -24,18 +24,18 @@ pub(crate) enum Action {
     /// receiving.
     List {
         /// Print one JSON object per line: name, id, address, zone, state, ready, replicas,
-        /// leaders, incoming, blocked_reason, waits_for.
+        /// leaders, incoming, blocked_reason, waits_for, stop_blocker.
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Check that each of the node's shards would keep a healthy majority without it. Shards with
-    /// fewer than three replicas cannot, so they only need their other replica to be healthy.
+    /// Check that each of the node's shards would keep a connected majority without it, and one
+    /// that is no worse than now. Shards with fewer than three replicas cannot, so they only need
+    /// their other replica to be intact.
     OkToStop(NodeArgs),
     /// Before maintenance: transfer leadership of the node's shards to other nodes. The node keeps
-    /// its replicas and continues to serve its clients. Waits until all other nodes are healthy, so
-    /// that this one can be stopped.
+    /// its replicas and continues to serve its clients. Waits until it can be stopped.
     Drain(NodeArgs),
     /// After maintenance: allow the node to lead shards again. Also cancels a pending removal.
     Resume(NodeArgs),
@@ -102,20 +102,21 @@ fn check_ok_to_stop(status: &StatusResponse, name: &str) -> Result<(), Failure> 
         let reason = format!("node {name} is not in the cluster; see `roost node list`");
         return Err(Failure::new(Exit::Rejected, reason));
     }
-    for shard in &status.shards {
-        let is_host = |node: &&Node| shard.replicas.iter().any(|it| it.node == node.id);
-        let hosts = status.nodes.iter().filter(is_host);
-        let others = Vec::from_iter(hosts.clone().filter(|node| !is_target(node)).cloned());
-        let needed = (shard.replicas.len() / 2 + 1).min(shard.replicas.len().saturating_sub(1));
-        let problems = problems(&others);
-        if hosts.count() > others.len() && others.len() - problems.len() < needed {
-            let shard = ShardId(shard.id);
-            let problems = problems.join("; ");
-            let reason = format!("do not stop {name}, because shard {shard} needs it: {problems}");
-            return Err(Failure::new(Exit::Unavailable, reason));
+    match stop_blocker(status, name) {
+        Some(reason) => {
+            let reason = format!("do not stop {name}, because {reason}");
+            Err(Failure::new(Exit::Unavailable, reason))
         }
+        None => Ok(()),
     }
-    Ok(())
+}
+
+/// Returns the reason, if any, why the node with this name or id must not be stopped.
+fn stop_blocker<'a>(status: &'a StatusResponse, name: &str) -> Option<&'a str> {
+    let nodes = (status.nodes.iter()).filter(|node| node.name == name || node.id == name);
+    nodes
+        .map(|node| &*node.stop_blocker)
+        .find(|reason| !reason.is_empty())
 }
 
 async fn drain(name: &str, admin: &Admin) -> Result<Exit, Failure> {
@@ -123,25 +124,17 @@ async fn drain(name: &str, admin: &Admin) -> Result<Exit, Failure> {
     let mut last_progress = String::new();
     loop {
         let status = poll_status(admin).await?;
-        let caution = fault_tolerance_caution(&status);
         let is_stuck = |it: &Shard| it.leader == id && has_serving_follower(&status, it);
-        let is_leading = status.shards.iter().any(is_stuck);
-        let mut problems = problems_of_other_nodes(status, &id);
-        if problems.is_empty() && is_leading {
-            problems = "it still leads a shard".to_owned();
-        }
-        if problems.is_empty() {
-            if let Some(caution) = caution {
+        let leadership = (status.shards.iter().any(is_stuck)).then_some("it still leads a shard");
+        let Some(reason) = stop_blocker(&status, &id).or(leadership) else {
+            if let Some(caution) = fault_tolerance_caution(&status) {
                 eprintln!("warning: {caution}");
             }
             writeln!(std::io::stdout(), "{name} is drained")?;
             return Ok(Exit::Done);
-        }
-        report_and_wait(
-            &mut last_progress,
-            format!("do not stop {name} yet: {problems}"),
-        )
-        .await;
+        };
+        let progress = format!("do not stop {name} yet: {reason}");
+        report_and_wait(&mut last_progress, progress).await;
     }
 }
 
@@ -161,19 +154,10 @@ async fn dry_run(name: &str, admin: &Admin) -> Result<Exit, Failure> {
         "{}",
         format_losses(&admin.preview_node_loss(name).await?)
     )?;
-    let problems = problems_of_other_nodes(admin.status().await?, name);
-    if !problems.is_empty() {
-        eprintln!("warning: if this disk still works, keep it for now: {problems}");
+    if let Some(reason) = stop_blocker(&admin.status().await?, name) {
+        eprintln!("warning: if this disk still works, keep it for now, because {reason}");
     }
     Ok(Exit::Done)
-}
-
-/// Describes the problems of all nodes except the one with this name or id.
-fn problems_of_other_nodes(mut status: StatusResponse, node: &str) -> String {
-    status
-        .nodes
-        .retain(|other| other.id != node && other.name != node);
-    problems(&status.nodes).join("; ")
 }
 
 /// Returns the status as soon as it is available. Leaders change during a drain or removal, and the
@@ -207,6 +191,7 @@ async fn list(as_json: bool, admin: &Admin) -> Result<Exit, Failure> {
                 "state": state_name(node), "ready": node.ready, "replicas": replica_counts.replicas,
                 "leaders": replica_counts.leaders, "incoming": replica_counts.incoming,
                 "blocked_reason": node.blocked_reason, "waits_for": node.wait_reasons,
+                "stop_blocker": node.stop_blocker,
             });
             writeln!(out, "{line}")?;
         }
@@ -333,7 +318,8 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
                 warn_about_files(name, state, &status);
                 break;
             }
-            report_and_wait(&mut last_progress, problems_of_other_nodes(status, &id)).await;
+            let problems = Vec::from_iter(status.problems.iter().map(|it| it.message.as_str()));
+            report_and_wait(&mut last_progress, problems.join("; ")).await;
             continue;
         };
         if node.state() != state {
@@ -379,51 +365,5 @@ fn warn_about_files(name: &str, state: NodeState, status: &StatusResponse) {
              some user files (lost: {lost}, missing copies: {missing}); see RoostFilesLost in the \
              runbook"
         );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use roost_proto::admin::Replica;
-
-    use super::*;
-
-    #[test]
-    fn node_may_stop_only_if_its_shards_keep_a_majority() {
-        // Each letter is a node, and each word lists the nodes of a shard.
-        for (shards, unhealthy, expected) in [
-            ("abc", "", true),
-            ("abc", "a", true),
-            ("abc", "b", false),
-            ("abc", "bc", false),
-            ("abc cde", "e", true),
-            ("abc ade", "e", false),
-            ("abcde", "e", true),
-            ("abcde", "de", false),
-            ("a", "", true),
-            ("ab", "b", false),
-        ] {
-            let node = |name: char| Node {
-                id: name.into(),
-                name: name.into(),
-                problem: unhealthy.matches(name).collect(),
-                ..Node::default()
-            };
-            let replica = |name: char| Replica {
-                node: name.into(),
-                ..Replica::default()
-            };
-            let shard = |names: &str| Shard {
-                replicas: names.chars().map(replica).collect(),
-                ..Shard::default()
-            };
-            let status = StatusResponse {
-                nodes: "abcde".chars().map(node).collect(),
-                shards: shards.split(' ').map(shard).collect(),
-                ..StatusResponse::default()
-            };
-            let is_ok = check_ok_to_stop(&status, "a").is_ok();
-            assert_eq!(is_ok, expected, "{shards} without {unhealthy}");
-        }
     }
 }

@@ -208,7 +208,7 @@ async fn double(admin: &Admin, expected: Option<u32>, no_wait: bool) -> Result<E
     follow_splits(admin, &status, target).await
 }
 
-/// Prints the progress and the cluster's warnings until there are `target` shards.
+/// Prints the progress and the cluster's problems and warnings until there are `target` shards.
 async fn follow_splits(
     admin: &Admin,
     initial_status: &StatusResponse,
@@ -226,7 +226,9 @@ async fn follow_splits(
             );
             Failure::new(Failure::from(error).exit(), message)
         })?;
-        for warning in status.warnings.iter().filter(|it| !warnings.contains(it)) {
+        let problems = status.problems.iter().map(|it| it.message.clone());
+        let current_warnings: Vec<String> = problems.chain(status.warnings.clone()).collect();
+        for warning in current_warnings.iter().filter(|it| !warnings.contains(it)) {
             eprintln!("warning: {warning}");
         }
         if user_shard_count(&status) > shards {
@@ -241,7 +243,7 @@ async fn follow_splits(
                 format!("canceled at {shards} shards"),
             ));
         }
-        warnings = status.warnings;
+        warnings = current_warnings;
     }
     Ok(Exit::Done)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::time::Duration;
 
-use roost_proto::admin::{Node, StatusResponse};
+use roost_proto::admin::{Node, Problem, StatusResponse, Verdict};
 use serde_json::{Value, json};
 
 use crate::connection_args::{AdminArgs, ServerArgs};
@@ -15,12 +15,15 @@ use crate::user::message_output::{format_count, format_time};
 /// are normal clock skew.
 const TIME_AHEAD_THRESHOLD: Duration = Duration::from_secs(10);
 
+const RUNBOOK: &str = "docs/operate/runbook.md";
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
     /// Print one JSON object: cluster_id, epoch, nodes[] (id, name, address, ready, version),
-    /// healthy, problems[], files (missing_copies, lost),
+    /// verdict (healthy, degraded or unavailable), healthy, problems[] (code, verdict, message,
+    /// runbook, nodes, shards), files (missing_copies, lost),
     /// shards[] (id, leader, term, time_ahead_ms, replicas[] with node, role, lag_entries and,
     /// while receiving a snapshot, snapshot_bytes), queues (entries, bytes, oldest_ms), moves[] of
     /// replicas (shard, node, reason), moves_paused, target_shards (0 unless shards are
@@ -29,6 +32,10 @@ pub(crate) struct Args {
     /// 4294967295 holds the cluster metadata.
     #[arg(long)]
     json: bool,
+    /// Exit with 0 if the cluster is healthy, 3 if it is degraded, and 69 if it is unavailable or
+    /// no node responds.
+    #[arg(long)]
+    check: bool,
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
@@ -42,7 +49,12 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         to_text(&status)
     };
     writeln!(std::io::stdout(), "{}", text.trim_end())?;
-    Ok(Exit::Done)
+    Ok(match status.verdict() {
+        _ if !args.check => Exit::Done,
+        Verdict::Healthy => Exit::Done,
+        Verdict::Degraded => Exit::Degraded,
+        Verdict::Unavailable | Verdict::Unspecified => Exit::Unavailable,
+    })
 }
 
 /// Converts the status to JSON. Scripts rely on these fields.
@@ -111,8 +123,9 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
     json!({
         "cluster_id": status.cluster_id,
         "epoch": status.epoch,
-        "healthy": problems(&status.nodes).is_empty(),
-        "problems": problems(&status.nodes),
+        "verdict": verdict_name(status.verdict()),
+        "healthy": status.verdict() == Verdict::Healthy,
+        "problems": Vec::from_iter(status.problems.iter().map(problem_to_json)),
         "files": { "missing_copies": status.missing_file_copies, "lost": status.lost_files },
         "nodes": nodes,
         "shards": shards,
@@ -128,6 +141,26 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
         "active_level": status.active_level,
         "backup_ms": status.backup_ms,
     })
+}
+
+fn problem_to_json(problem: &Problem) -> Value {
+    json!({
+        "code": problem.code,
+        "verdict": verdict_name(problem.verdict()),
+        "message": problem.message,
+        "runbook": format!("{RUNBOOK}#{}", problem.runbook),
+        "nodes": problem.nodes,
+        "shards": problem.shards,
+    })
+}
+
+pub(crate) fn verdict_name(verdict: Verdict) -> &'static str {
+    match verdict {
+        Verdict::Healthy => "healthy",
+        Verdict::Degraded => "degraded",
+        Verdict::Unavailable => "unavailable",
+        Verdict::Unspecified => "unknown",
+    }
 }
 
 pub(crate) fn to_text(status: &StatusResponse) -> String {
@@ -203,26 +236,11 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         format_count(queues.bytes, "byte"),
         humantime::format_duration(Duration::from_millis(queues.oldest_entry_age_ms)),
     );
-    if status.lost_files > 0 {
-        let files = format_count(status.lost_files, "user file");
-        text +=
-            &format!("{files} lost; see `roost lost-files` and RoostFilesLost in the runbook\n");
+    for problem in &status.problems {
+        text += &format!("problem {}: {}\n", problem.code, problem.message);
+        text += &format!("  see {RUNBOOK}#{}\n", problem.runbook);
     }
-    text + &format_health(status) + "\n"
-}
-
-/// Describes each of these nodes that is not healthy.
-pub(crate) fn problems(nodes: &[Node]) -> Vec<String> {
-    let unhealthy_nodes = nodes.iter().filter(|node| !node.problem.is_empty());
-    unhealthy_nodes
-        .map(|node| match is_replaced(node, nodes) {
-            true => format!(
-                "{} has a new disk, which has yet to replace the old one",
-                node.name
-            ),
-            false => format!("{} {}", node.name, node.problem),
-        })
-        .collect()
+    text + &format_verdict(status) + "\n"
 }
 
 /// Returns a caution if some shard has too few replicas to keep its majority without one of them.
@@ -231,14 +249,16 @@ pub(crate) fn fault_tolerance_caution(status: &StatusResponse) -> Option<&'stati
     is_fragile.then_some("with fewer than three replicas, no node or disk can be spared")
 }
 
-fn format_health(status: &StatusResponse) -> String {
-    match (
-        &problems(&status.nodes)[..],
-        fault_tolerance_caution(status),
-    ) {
-        ([], Some(caution)) => format!("healthy, but {caution}"),
-        ([], None) => "healthy".to_owned(),
-        (problems, _) => format!("DEGRADED: {}", problems.join("; ")),
+fn format_verdict(status: &StatusResponse) -> String {
+    match (status.verdict(), fault_tolerance_caution(status)) {
+        (Verdict::Healthy, Some(caution)) => format!("healthy, but {caution}"),
+        (Verdict::Healthy, None) => "healthy".to_owned(),
+        (verdict, _) => {
+            let mut codes = Vec::from_iter(status.problems.iter().map(|it| it.code.as_str()));
+            codes.dedup();
+            let verdict = verdict_name(verdict).to_uppercase();
+            format!("{verdict}: {}", codes.join(", "))
+        }
     }
 }
 

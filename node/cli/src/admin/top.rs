@@ -11,7 +11,7 @@ use crate::connection_args::{AdminArgs, ServerArgs, parse_duration};
 use crate::exit_code::{Exit, Failure};
 use crate::user::message_output::format_count;
 
-/// Maximum number of lines for shard problems and warnings. More lines would push the node table
+/// Maximum number of lines for problems and warnings. More lines would push the node table
 /// off a 24-line terminal.
 const PROBLEMS_MAX: usize = 8;
 /// Number of lines above the first node row.
@@ -88,10 +88,11 @@ pub(crate) fn render(
     let queues = current.queues.unwrap_or_default();
     let oldest = Duration::from_secs(queues.oldest_entry_age_ms / 1_000);
     let mut text = format!(
-        "{ready_count} of {} nodes ready   {} shards, {} without a leader\n\
+        "{}   {ready_count} of {} nodes ready   {} shards, {} without a leader\n\
          accepted {:.0}/s   delivered {:.0}/s   rejected {:.0}/s\n\
          queued {}, {} MB, oldest {}\n\n\
          {:20} {:>5} {:>7} {:>8} {:>10} {:>11} {:>7} {:>5}\n",
+        super::status::verdict_name(current.verdict()),
         current.nodes.len(),
         current.shards.len(),
         leaderless.count(),
@@ -207,24 +208,10 @@ fn truncate_problem(problem: &str) -> String {
     start + SUFFIX
 }
 
-/// Formats the shards that need attention and the nodes' warnings.
+/// Formats the problems and warnings.
 fn format_problems(status: &StatusResponse) -> String {
-    let shards = status.shards.iter().filter_map(|shard| {
-        let name = roost_base::ids::ShardId(shard.id);
-        let unreachable = shard
-            .replicas
-            .iter()
-            .filter(|replica| replica.role == "unreachable");
-        match (shard.leader.is_empty(), unreachable.count()) {
-            (true, _) => Some(format!("shard {name} has no leader")),
-            (false, 0) => None,
-            (false, unreachable) => Some(format!(
-                "shard {name}: {unreachable} of {} replicas are unreachable",
-                shard.replicas.len()
-            )),
-        }
-    });
-    let problems: Vec<String> = shards.chain(status.warnings.iter().cloned()).collect();
+    let problems = status.problems.iter().map(|problem| &problem.message);
+    let problems: Vec<&String> = problems.chain(&status.warnings).collect();
     let mut text = String::new();
     for problem in problems.iter().take(PROBLEMS_MAX) {
         let line = truncate_problem(problem);
@@ -261,7 +248,7 @@ mod tests {
         for height in 1..full_height {
             let fitted = fit_to_height(&view, 30, height);
             assert_eq!(fitted.lines().count(), height);
-            assert!(fitted.starts_with("0 of 30 nodes ready"));
+            assert!(fitted.starts_with("unknown   0 of 30 nodes ready"));
             assert_eq!(fitted.ends_with("all nodes\n\ndisk is full\n"), height >= 8);
         }
     }

@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use roost_base::ids::ShardId;
+use roost_base::problems::Code;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -19,6 +22,10 @@ pub struct Health {
     phase: Mutex<Phase>,
     /// Notified when the phase changes.
     phase_changed: Notify,
+    /// The component that monitors a state sets and clears its problem.
+    problems: Mutex<BTreeMap<Code, String>>,
+    /// Time since which each local leader has been waiting for an entry to commit.
+    commit_waits: Mutex<BTreeMap<ShardId, Instant>>,
     /// Warnings by subject. The component that monitors a subject sets and clears its warning.
     warnings_by_subject: Mutex<BTreeMap<&'static str, String>>,
     /// Progress of the rebuild, if one is in progress.
@@ -95,7 +102,34 @@ impl Health {
         self.sessions.store(count, Ordering::Relaxed);
     }
 
-    /// Sets or clears the warning for a subject.
+    /// Sets or clears a problem. Its description is shown after the node's name.
+    pub fn set_problem(&self, code: Code, description: Option<impl Into<String>>) {
+        let mut problems = self.problems.lock();
+        match description {
+            Some(description) => drop(problems.insert(code, description.into())),
+            None => drop(problems.remove(&code)),
+        }
+    }
+
+    /// Returns the problems that are set.
+    #[must_use]
+    pub fn problems(&self) -> BTreeMap<Code, String> {
+        self.problems.lock().clone()
+    }
+
+    /// Sets the times since which the local leaders have been waiting for an entry to commit.
+    pub fn set_commit_waits(&self, waits: BTreeMap<ShardId, Instant>) {
+        *self.commit_waits.lock() = waits;
+    }
+
+    /// Returns how long the local leader of a shard has been waiting for an entry to commit.
+    #[must_use]
+    pub fn commit_wait(&self, shard: ShardId) -> Duration {
+        (self.commit_waits.lock().get(&shard)).map_or(Duration::ZERO, Instant::elapsed)
+    }
+
+    /// Sets or clears the warning for a subject. A warning is advice; anything that affects users
+    /// or redundancy is a [problem](Self::set_problem).
     pub fn set_warning(&self, subject: &'static str, warning: Option<String>) {
         let mut by_subject = self.warnings_by_subject.lock();
         match warning {
@@ -158,23 +192,6 @@ impl Health {
     /// Returns warnings for the operator.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let disk_warning = if self.disk_low() {
-            Some("free disk space or inodes are below the reserve; new messages are rejected")
-        } else if self.file_space_low() {
-            Some(
-                "free disk space or inodes are below twice storage.disk_reserve_percent; the node \
-                 stores no more user files, which blocks repairs and replica moves",
-            )
-        } else {
-            None
-        };
-        let disk_warning = disk_warning.map(str::to_owned);
-        let by_subject = self.warnings_by_subject.lock();
-        let rebuild = self.rebuild_progress.lock();
-        let warnings = disk_warning
-            .iter()
-            .chain(by_subject.values())
-            .chain(&*rebuild);
-        warnings.cloned().collect()
+        self.warnings_by_subject.lock().values().cloned().collect()
     }
 }

@@ -19,7 +19,8 @@ use roost_base::config::Config;
 use roost_base::failure_detector::SYNC_STUCK_TIMEOUT;
 use roost_base::ids::NodeId;
 use roost_base::metrics::Exposition;
-use roost_base::{failpoints, versions};
+use roost_base::problems::Code;
+use roost_base::{failpoints, problems, versions};
 use roost_proto::storage::{ClusterState, NodeRecord};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, Store};
@@ -187,6 +188,35 @@ impl NodeContext {
         Ok(())
     }
 
+    /// Returns the problems that this node has found itself, with their descriptions.
+    #[must_use]
+    pub fn problems(&self) -> Vec<(Code, String)> {
+        let disk_problem = if self.space.is_full() {
+            let description = "the disk is nearly full, so this node's replicas have stopped \
+                 storing new messages; free up space or expand the volume";
+            Some((Code::DiskFull, description))
+        } else if self.health.disk_low() {
+            let description = "free disk space or inodes are below the reserve";
+            Some((Code::DiskFull, description))
+        } else {
+            let description = "free disk space or inodes are below twice \
+                 storage.disk_reserve_percent; the node stores no more user files, which blocks \
+                 repairs and replica moves";
+            (self.health.file_space_low()).then_some((Code::DiskSpaceLow, description))
+        };
+        let disk_problem = disk_problem.map(|(code, description)| (code, description.to_owned()));
+        let waiting = self.space.waiting();
+        let shortage = waiting.first().map(|first| match waiting.len() {
+            1 => first.to_string(),
+            count => format!("{first} ({count} copies are waiting)"),
+        });
+        (disk_problem.into_iter())
+            .chain(shortage.map(|description| (Code::DiskSpaceLow, description)))
+            .chain(self.health.problems())
+            .chain(problems::persistent_failures())
+            .collect()
+    }
+
     /// Returns warnings for the operator, each prefixed with the node's name.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
@@ -194,13 +224,8 @@ impl NodeContext {
         let plaintext_warning = plaintext_warning.map(|address| {
             format!("listen.client ({address}) is not encrypted; set tls.certificate")
         });
-        let waiting = self.space.waiting();
-        let space_warning = waiting.first().map(|first| match waiting.len() {
-            1 => first.to_string(),
-            count => format!("{first} ({count} copies are waiting)"),
-        });
-        let warnings = plaintext_warning.into_iter().chain(space_warning);
-        warnings
+        plaintext_warning
+            .into_iter()
             .chain(self.health.warnings())
             .map(|warning| format!("{}: {warning}", self.config.name))
             .collect()

@@ -80,7 +80,7 @@ pub async fn analyze_loss(
     });
     let (losses, statuses) = futures::join!(
         join_all(losses),
-        health::query_nodes(router, &placement, timeout)
+        health::query_nodes(router, &placement, health::REPLICAS_ONLY)
     );
     let mut losses = BTreeMap::from_iter(losses);
     for shard in placement.user_shards() {

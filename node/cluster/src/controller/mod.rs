@@ -22,6 +22,7 @@ use rebalance::Rebalancer;
 use roost_base::failure_detector::{CLOCK_OFFSET_MAX_MS, HealthTracker};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
+use roost_base::problems::Code;
 use roost_proto::peer::{HealthProbe, Request, request, response};
 use roost_proto::storage::{
     Bootstrap, BootstrapPlan, ClusterState, Outcome, RaiseFeatureLevel, UpdateNode, command,
@@ -105,9 +106,7 @@ impl Controller {
         {
             let all_up = self.probe_peers().await;
             self.uptime.record(all_up);
-            self.update_clock_warning();
-            self.update_disk_warning();
-            self.update_link_warning();
+            self.update_problems();
             self.propose_bootstrap().await;
             self.update_node_record().await;
             let is_stale = refreshed_at.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL);
@@ -157,35 +156,15 @@ impl Controller {
         }
     }
 
-    fn update_clock_warning(&self) {
-        let warning = "the wall clock differs too much from that of most other nodes, so this node \
-             will not lead any shards; correct its clock";
+    fn update_problems(&self) {
+        let health = &self.context.health;
+        let description = "the wall clock differs too much from that of most other nodes, so this \
+             node will not lead any shards; correct its clock";
         let is_skewed = self.is_clock_skewed(&self.watched_nodes());
-        let warning = is_skewed.then(|| warning.to_owned());
-        self.context.health.set_warning("clock", warning);
-    }
-
-    fn update_disk_warning(&self) {
-        let warning = "the disk is much slower than the other nodes' disks, so this node will not \
-             lead any shards";
-        let warning = self.is_disk_slow().then(|| warning.to_owned());
-        self.context.health.set_warning("slow disk", warning);
-    }
-
-    fn update_link_warning(&self) {
-        let placement = self.router.placement();
-        let peer_health = &self.router.replicas.peer_health;
-        let nodes = placement.nodes().iter();
-        let nodes = nodes.filter(|(id, _)| peer_health.is_link_broken(**id));
-        let names: Vec<&str> = nodes.map(|(_, record)| record.name.as_str()).collect();
-        let warning = (!names.is_empty()).then(|| {
-            format!(
-                "heartbeats pass between this node and {}, but requests and entries do not; check \
-                 the path for packet loss and a wrong MTU",
-                names.join(", ")
-            )
-        });
-        self.context.health.set_warning("links", warning);
+        health.set_problem(Code::ClockSkew, is_skewed.then_some(description));
+        let description = "the disk is much slower than the other nodes' disks, so this node will \
+             not lead any shards";
+        health.set_problem(Code::DiskSlow, self.is_disk_slow().then_some(description));
     }
 
     /// Whether this node's disk is far slower than those of the other nodes.
@@ -462,7 +441,11 @@ impl Controller {
 
 /// Returns the other nodes whose health `local` must know. Unless it `watches_all`, their number
 /// depends on its replicas, not on the size of the cluster.
-fn watched_peers(placement: &Placement, local: NodeId, watches_all: bool) -> BTreeSet<NodeId> {
+pub(crate) fn watched_peers(
+    placement: &Placement,
+    local: NodeId,
+    watches_all: bool,
+) -> BTreeSet<NodeId> {
     let nodes = placement.nodes();
     let successors = nodes.range(local..).chain(nodes.range(..local));
     let successors = successors.map(|(id, _)| *id).filter(|id| *id != local);

@@ -19,6 +19,7 @@ use futures::future::join_all;
 use roost_base::failure_detector::Probation;
 use roost_base::ids::{NodeId, ShardId};
 use roost_base::metrics;
+use roost_base::problems::Code;
 use roost_proto::peer::{CheckExchange, Request, request, response};
 use tokio::time::{Instant, sleep};
 
@@ -34,7 +35,10 @@ const SPEEDUP_MIN: u32 = 4;
 /// Maximum size of the test entries for one node.
 const CHECK_BYTES_MAX: usize = 4 << 20;
 
-const PROBATION_WARNING: &str = "this node has resigned as a leader, because it replicated entries \
+/// Interval between tests of a node that is on probation.
+const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+const SLOW_NODE_PROBLEM: &str = "this node has resigned as a leader, because it replicates entries \
      far more slowly than the other nodes; check its network, disk and CPU";
 
 /// Runs forever.
@@ -44,6 +48,7 @@ pub(super) async fn run(replicas: Arc<Replicas>) {
         pending: BTreeMap::new(),
         next_check_at: Instant::now(),
         probation: Probation::default(),
+        next_recovery_check_at: Instant::now(),
         stalled_bytes: 0,
     };
     loop {
@@ -59,6 +64,7 @@ struct Monitor {
     /// Earliest time for the next check of the other voters, which adds to their load.
     next_check_at: Instant,
     probation: Probation,
+    next_recovery_check_at: Instant,
     /// Size of the entries that led to the probation.
     stalled_bytes: usize,
 }
@@ -92,10 +98,19 @@ impl Monitor {
         if Instant::now() >= self.next_check_at {
             self.replace_stalled(leaders).await;
         }
-        if self.replicas.context.health.is_on_probation() && self.probation.is_over(Instant::now())
-        {
+        if self.replicas.context.health.is_on_probation() {
+            self.check_recovery().await;
+        }
+    }
+
+    /// A probation can outlast its cause by minutes, so the operator is told earlier.
+    async fn check_recovery(&mut self) {
+        if self.probation.is_over(Instant::now()) {
             let has_recovered = self.has_recovered().await;
             self.set_on_probation(!has_recovered);
+        } else if Instant::now() >= self.next_recovery_check_at {
+            let has_recovered = self.has_recovered().await;
+            self.report_slowness(!has_recovered);
         }
     }
 
@@ -108,6 +123,8 @@ impl Monitor {
             Some((leader.shard(), known.copied().unwrap_or(entry)))
         });
         self.pending = entries.collect();
+        let waits = (self.pending.iter()).map(|(shard, entry)| (*shard, entry.first_seen_at));
+        (self.replicas.context.health).set_commit_waits(waits.collect());
     }
 
     async fn replace_stalled(&mut self, leaders: Vec<Arc<Replica>>) {
@@ -198,10 +215,14 @@ impl Monitor {
         if is_on_probation {
             self.probation.begin(Instant::now());
         }
+        (self.replicas.context.health).set_on_probation(is_on_probation);
+        self.report_slowness(is_on_probation);
+    }
+
+    fn report_slowness(&mut self, is_slow: bool) {
+        self.next_recovery_check_at = Instant::now() + RECOVERY_CHECK_INTERVAL;
         let health = &self.replicas.context.health;
-        health.set_on_probation(is_on_probation);
-        let warning = is_on_probation.then(|| PROBATION_WARNING.to_owned());
-        health.set_warning("probation", warning);
+        health.set_problem(Code::NodeSlow, is_slow.then_some(SLOW_NODE_PROBLEM));
     }
 }
 

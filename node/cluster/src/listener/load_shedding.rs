@@ -15,6 +15,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use roost_base::logging::Throttle;
 use roost_base::metrics;
+use roost_base::problems::{self, Code};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
@@ -58,6 +59,9 @@ impl MemoryLimit {
 
     pub(super) fn record_closed(&self) {
         metrics::CLOSED_CONNECTIONS.of("memory").increment(1);
+        let description = "connections are closed, because memory exceeds \
+             session.resident_bytes_max";
+        problems::record_failure(Code::RequestsRefused, "memory", description);
         if let Some(closed) = self.log.record() {
             tracing::warn!(
                 closed,

@@ -52,6 +52,7 @@ use roost_base::config::Forwarding;
 use roost_base::ids::NodeId;
 use roost_base::logging::Throttle;
 use roost_base::metrics;
+use roost_base::problems::{self, Code};
 pub use socket::{listen, local_connect_address};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
@@ -465,6 +466,8 @@ impl Admission {
 
     fn record_overflow(&self, reason: &'static str) {
         metrics::CLOSED_CONNECTIONS.of(reason).increment(1);
+        let description = format_args!("listen.{} has reached its connection limit", self.port);
+        problems::record_failure(Code::RequestsRefused, self.port, description);
         self.log_overflow(self.overflow_log.record());
     }
 

@@ -16,6 +16,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_base::metrics;
+use roost_base::problems::{self, Code};
 use roost_base::rate_limiters::ByteThrottle;
 use roost_proto::peer::{Checksum, ReadChecksum, Request, request, response};
 use roost_proto::storage::{CheckConsistency, command};
@@ -170,10 +171,15 @@ impl Replicas {
         }
         let shard = replica.shard;
         match verdict {
-            Verdict::Match => metrics::CONSISTENCY_CHECKS.of("match").increment(1),
+            Verdict::Match => {
+                metrics::CONSISTENCY_CHECKS.of("match").increment(1);
+                problems::record_success(Code::ReplicasDiverged, &shard.to_string());
+            }
             Verdict::Incomplete => metrics::CONSISTENCY_CHECKS.of("incomplete").increment(1),
             Verdict::Mismatch | Verdict::Outvoted => {
                 metrics::CONSISTENCY_CHECKS.of("mismatch").increment(1);
+                let description = format!("the replicas of shard {shard} have different states");
+                problems::record_failure(Code::ReplicasDiverged, &shard.to_string(), description);
                 tracing::error!(
                     %shard,
                     replica = %replica.id,

@@ -44,6 +44,12 @@ impl Replicas {
         matches!(result, Ok((true, Ok(()))))
     }
 
+    /// Whether a full-size packet reaches `node` within `timeout`, on the path that entries take.
+    pub async fn can_send_entries(&self, node: NodeId, timeout: Duration) -> bool {
+        let send = self.send_test_entry(node, FULL_PACKET_BYTES, false, timeout);
+        tokio::time::timeout(timeout, send).await == Ok(true)
+    }
+
     /// Handles a test entry from another node.
     ///
     /// # Errors

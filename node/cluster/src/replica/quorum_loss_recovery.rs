@@ -273,7 +273,10 @@ impl Replicas {
     /// Queries whether a node is running the given replica.
     async fn probe(&self, node: NodeId, replica: ReplicaId) -> VoterStatus {
         let request = Request {
-            request: Some(request::Request::Status(StatusRequest {})),
+            request: Some(request::Request::Status(StatusRequest {
+                is_brief: true,
+                skips_links: true,
+            })),
         };
         let status = self.peers.call(node, Lane::Control, PROBE_TIMEOUT, request);
         // A status request may need the disk, so its failure alone does not prove that the node is

@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use roost_base::ids::ShardId;
 use roost_base::metrics;
 use roost_base::metrics::Gauge;
-use roost_proto::peer::{FileReport, ReplicaStatus};
+use roost_proto::peer::{FileReport, ReplicaStatus, StatusRequest};
 use roost_proto::storage::AppliedState;
 use roost_proto::v1::Status;
 use roost_state::shard::read::Reader;
-use roost_state::shard::{Effects, UserUsage};
+use roost_state::shard::{Effects, UserUsage, sms_count};
 
 use super::clock::Time;
 use super::{Replica, Replicas};
@@ -46,12 +46,33 @@ impl Replicas {
     /// Returns the role and progress of every replica, for the operator.
     pub(crate) fn status(
         &self,
+        request: StatusRequest,
         files: impl Fn(&Replica) -> Option<FileReport>,
     ) -> Vec<ReplicaStatus> {
-        self.all()
-            .iter()
-            .map(|replica| status(replica, files(replica)))
-            .collect()
+        let status = |replica: &Replica| {
+            let commit_wait = self.context.health.commit_wait(replica.shard());
+            let status = ReplicaStatus {
+                files: files(replica),
+                commit_wait_ms: commit_wait.as_millis() as u64,
+                ..raft_status(replica)
+            };
+            if request.is_brief {
+                status
+            } else {
+                with_contents(replica, status)
+            }
+        };
+        self.all().iter().map(|replica| status(replica)).collect()
+    }
+
+    /// Whether this node leads the shard that counts SMS messages, and none are left for today.
+    pub(crate) fn has_reached_sms_limit(&self) -> bool {
+        let ledger = self.get(ShardId(0)).filter(|ledger| ledger.is_serving());
+        ledger.is_some_and(|ledger| {
+            let applied = super::reader(&ledger.view()).applied().unwrap_or_default();
+            let count = sms_count(&applied, ledger.time().shard_ms);
+            count > 0 && count >= self.context.settings().sms.per_day_max
+        })
     }
 
     /// Updates the gauges of every shard. Call this once per second.
@@ -220,11 +241,30 @@ fn oldest_entry_age_ms(reader: &Reader<'_>, applied: &AppliedState, time: Time) 
     oldest.map_or(0, |oldest| time.shard_ms.saturating_sub(oldest))
 }
 
-fn status(replica: &Replica, files: Option<FileReport>) -> ReplicaStatus {
-    let state = replica.group().state().current();
+fn raft_status(replica: &Replica) -> ReplicaStatus {
+    let group = replica.group();
+    let state = group.state().current();
     let role = reported_role(replica, &state);
-    let is_leader = role == Role::Leader;
-    let time = if is_leader {
+    let has_contact = group.has_recent_contact();
+    let leader = state.leader.filter(|_| has_contact);
+    ReplicaStatus {
+        shard: replica.shard().0,
+        replica: replica.id().0,
+        role: role_name(role).to_owned(),
+        term: state.term,
+        applied_index: state.last_applied.unwrap_or_default(),
+        last_log_index: state.last_log.unwrap_or_default(),
+        is_leader: role == Role::Leader,
+        has_contact,
+        leader: leader.map(|(_, node)| node.to_string()).unwrap_or_default(),
+        snapshot_bytes: group.incoming_snapshot().map(|progress| progress.bytes),
+        ..ReplicaStatus::default()
+    }
+}
+
+/// Adds the fields that describe the replica's rows.
+fn with_contents(replica: &Replica, status: ReplicaStatus) -> ReplicaStatus {
+    let time = if status.is_leader {
         replica.time()
     } else {
         Time::default()
@@ -233,23 +273,12 @@ fn status(replica: &Replica, files: Option<FileReport>) -> ReplicaStatus {
     let reader = super::reader(&view);
     let applied = reader.applied().unwrap_or_default();
     ReplicaStatus {
-        shard: replica.shard().0,
-        replica: replica.id().0,
-        role: role_name(role).to_owned(),
-        term: state.term,
-        applied_index: state.last_applied.unwrap_or_default(),
-        last_log_index: state.last_log.unwrap_or_default(),
         accounts: applied.accounts,
         queued_entries: applied.queued_entries,
         queued_bytes: applied.queued_bytes,
         oldest_entry_age_ms: oldest_entry_age_ms(&reader, &applied, time),
         time_ahead_ms: time.ahead_ms,
-        is_leader,
-        files,
-        snapshot_bytes: replica
-            .group()
-            .incoming_snapshot()
-            .map(|progress| progress.bytes),
+        ..status
     }
 }
 

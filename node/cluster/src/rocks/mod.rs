@@ -21,6 +21,7 @@
 //! they are read, not at startup.
 
 mod checkpoint;
+mod deleted_files;
 mod deleted_ranges;
 mod disk_health;
 pub mod disk_step_hooks;
@@ -127,7 +128,7 @@ struct Engine {
     db: DB,
     snapshots: LiveSnapshots,
     deleted_ranges: DeletedRanges,
-    _lock: File,
+    lock: File,
 }
 
 struct SyncState {
@@ -166,7 +167,7 @@ impl RocksStore {
                 db,
                 snapshots: LiveSnapshots::default(),
                 deleted_ranges: DeletedRanges::default(),
-                _lock: lock,
+                lock,
             }),
             sync: Mutex::new(SyncState {
                 marker,
@@ -321,6 +322,10 @@ impl Store for RocksStore {
         let ranges = |column| self.engine.deleted_ranges.of_column(column);
         let size = |column| footprint::size(&self.engine, column, &ranges(column));
         size(Column::Log) + size(Column::State)
+    }
+
+    fn find_deleted_file(&self) -> Option<PathBuf> {
+        deleted_files::find(&self.engine, &self.dir)
     }
 
     fn usage(&self) -> Result<StoreUsage, Error> {

@@ -280,7 +280,7 @@ fn table_files(engine: &Engine, column: Column) -> Result<Vec<LiveFile>, Error> 
     Ok(files)
 }
 
-fn is_wal(path: &Path) -> bool {
+pub(super) fn is_wal(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "log")
 }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::{Error, OpenError, disk_step_hooks, file_error, lost_writes_error};
 
-const FILE_NAME: &str = "SYNCED";
+pub(super) const FILE_NAME: &str = "SYNCED";
 /// Distance between the slots. Each slot has its own page, and page writes are atomic.
 const SLOT_STRIDE_BYTES: u64 = 4096;
 const SLOT_BYTES: usize = 12;

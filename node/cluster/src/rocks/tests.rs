@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-fn open(dir: &Path) -> Result<RocksStore, OpenError> {
+pub(super) fn open(dir: &Path) -> Result<RocksStore, OpenError> {
     RocksStore::open(dir, &Options::default())
 }
 
@@ -511,7 +511,7 @@ fn delete(store: &RocksStore, entries: impl IntoIterator<Item = u64>) {
 }
 
 /// Moves all rows into table files on the bottommost level.
-fn compact_all(store: &RocksStore) {
+pub(super) fn compact_all(store: &RocksStore) {
     for column in [Column::Node, Column::Log, Column::State] {
         let family = store.engine.family(column);
         store.engine.db.flush_cf(family).unwrap();

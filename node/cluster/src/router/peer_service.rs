@@ -99,11 +99,13 @@ impl Service for PeerService {
                 let claims = context.sync_counts.instances.list(&request);
                 respond(async move { Ok(PeerResponse::Claims(claims)) }).boxed()
             }
-            Some(PeerRequest::Status(_)) => {
+            Some(PeerRequest::Status(request)) => {
                 let router = Arc::clone(&self.0);
-                respond(
-                    async move { Ok(PeerResponse::Status(health::local_status(&router).await)) },
-                )
+                respond(async move {
+                    Ok(PeerResponse::Status(
+                        health::local_status(&router, request).await,
+                    ))
+                })
                 .boxed()
             }
             Some(PeerRequest::FindCopies(request)) => {

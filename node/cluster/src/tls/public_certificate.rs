@@ -105,11 +105,11 @@ impl Certificate {
     /// Reloads the certificate periodically and updates the expiry metric. Never returns.
     ///
     /// While the certificate needs renewal, logs a warning and passes it to `report`.
-    pub async fn watch_files(&self, report: impl Fn(Option<String>)) {
+    pub async fn watch_files(&self, report: impl Fn(Option<ExpiryWarning>)) {
         let mut last_logged: Option<(ExpiryWarning, Instant)> = None;
         loop {
             let warning = self.check_expiry(SystemTime::now()).err();
-            report(warning.map(|warning| warning.to_string()));
+            report(warning);
             if let Some(warning) = warning
                 && last_logged
                     .is_none_or(|(last, at)| last != warning || at.elapsed() >= LOG_INTERVAL)
@@ -470,7 +470,9 @@ mod tests {
             .into_inner()
             .expect("a warning should have been reported");
         assert!(
-            warning.contains("expired at 2020-01-01T00:00:00Z"),
+            warning
+                .to_string()
+                .contains("expired at 2020-01-01T00:00:00Z"),
             "{warning}"
         );
     }

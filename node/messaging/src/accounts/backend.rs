@@ -375,7 +375,7 @@ impl Accounts {
             }
             is_allowed = is_listed;
         }
-        Err(client_errors::retryable(
+        Err(client_errors::throttled(
             Code::Overloaded,
             "other calls keep changing this pair",
             0,

@@ -367,7 +367,7 @@ fn refill_time(amount: u64, per_second: u64) -> Duration {
 fn overloaded(wait: Duration) -> Error {
     metrics::LIMITED_SENDS.handle().increment(1);
     let reason = "this user has exceeded the server's message rate limit";
-    client_errors::retryable(Code::Overloaded, reason, wait.as_millis() as u64)
+    client_errors::throttled(Code::Overloaded, reason, wait.as_millis() as u64)
 }
 
 impl Meter {

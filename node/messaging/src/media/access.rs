@@ -141,7 +141,7 @@ impl Media {
         match incarnation {
             // The owner's shard learns of a direct message only after the recipient has it, so a
             // final rejection could cost this account a file that it has just been sent.
-            0 if is_for_predecessor && file.row.reader == user => Err(client_errors::retryable(
+            0 if is_for_predecessor && file.row.reader == user => Err(client_errors::throttled(
                 Code::Unavailable,
                 "the file has not been sent to this account",
                 UNSENT_RETRY_MS,

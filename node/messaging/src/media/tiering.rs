@@ -14,6 +14,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use ring::digest::{Context, SHA256};
 use roost_base::ids::ShardId;
 use roost_base::metrics;
+use roost_base::problems::{self, Code};
 use roost_cluster::blobs::{BLOCK_BYTES, BlobId};
 use roost_cluster::replica::{Replica, reader};
 use roost_cluster::router::files::pass_interval;
@@ -48,9 +49,7 @@ pub(super) async fn run(media: Arc<Media>) {
 async fn run_moves(media: &Media, bucket: &Bucket) {
     loop {
         sleep(pass_interval(media.context())).await;
-        if let Err(error) = move_all(media, bucket).await {
-            report_failure(&error);
-        }
+        report("moves", &move_all(media, bucket).await);
     }
 }
 
@@ -83,7 +82,8 @@ async fn run_sweeps(media: &Media, bucket: &Bucket) {
         let sweeps = replicas.into_iter().map(|replica| async move {
             let result = sweep(media, bucket, &replica).await;
             let result = result.with_context(|| format!("shard {}", replica.shard()));
-            let delay = match result.inspect_err(report_failure) {
+            report(&replica.shard().to_string(), &result);
+            let delay = match result {
                 Ok(()) => deadline / 2,
                 Err(_) => deadline / 12,
             };
@@ -107,9 +107,14 @@ async fn sweep(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> 
     deleted
 }
 
-fn report_failure(error: &anyhow::Error) {
+fn report(subject: &str, result: &Result<()>) {
+    let Err(error) = result else {
+        return problems::record_success(Code::BucketFailing, subject);
+    };
     metrics::TIERING_FAILURES.handle().increment(1);
-    tracing::warn!("failed to use the media bucket: {error:#}");
+    let description = format!("failed to use the media bucket: {error:#}");
+    tracing::warn!("{description}");
+    problems::record_failure(Code::BucketFailing, subject, description);
 }
 
 /// Moves the complete files of the shard that this replica leads to the bucket. Given the sizes of

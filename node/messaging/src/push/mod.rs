@@ -19,6 +19,7 @@ use std::time::Duration;
 use reqwest::{RequestBuilder, Response, StatusCode};
 use roost_base::config::Push;
 use roost_base::metrics;
+use roost_base::problems::{self, Code};
 use roost_cluster::replica::ExternalJob;
 use roost_cluster::router::Router;
 use roost_proto::accounts::PushService;
@@ -222,8 +223,10 @@ impl JobHandler for PushHandler {
         };
         let send_result = self.send(job, wake).await;
         let now_ms = self.now_ms(job);
+        let service = self.service.as_str_name();
         let (result, outcome) = match &send_result {
             Ok(()) => {
+                problems::record_success(Code::PushFailing, service);
                 let delay_ms = now_ms.saturating_sub(wake.scheduled_ms);
                 metrics::PUSH_DELAY
                     .handle()
@@ -232,13 +235,14 @@ impl JobHandler for PushHandler {
             }
             Err(Error::InvalidToken) => ("invalid_token", AttemptOutcome::InvalidToken),
             Err(error) => {
+                let description = format_args!("notifications through {service} fail: {error}");
+                problems::record_failure(Code::PushFailing, service, description);
                 let at_ms = now_ms + error.retry_delay_ms(job.job.failures);
                 ("retried", AttemptOutcome::RetryAt(at_ms))
             }
         };
         metrics::PUSH_NOTIFICATIONS.of(result).increment(1);
         if let Err(error) = send_result {
-            let service = self.service.as_str_name();
             let error = format!("{:#}", anyhow::Error::from(error));
             tracing::warn!(
                 shard = %job.shard,

@@ -103,7 +103,7 @@ impl Acks {
         if self.pending.len() >= PENDING_MAX {
             return reject(
                 mark,
-                client_errors::retryable(Code::Overloaded, "too many pending read marks", 50),
+                client_errors::throttled(Code::Overloaded, "too many pending read marks", 50),
             );
         }
         self.enqueue(PendingAck::Read(mark));

@@ -199,7 +199,7 @@ impl ReceiveState {
                 AttachState::Deferred => {
                     Box::pin(tokio::time::sleep(HELLO_TIMEOUT)).await;
                     let reason = "timed out waiting for a frame after Hello";
-                    return ReceiveEvent::Closed(client_errors::retryable(
+                    return ReceiveEvent::Closed(client_errors::throttled(
                         Code::Unavailable,
                         reason,
                         0,

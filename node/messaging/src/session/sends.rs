@@ -455,7 +455,7 @@ async fn next_tick(shed_timer: &mut Option<Box<Interval>>) {
 fn overloaded(message: &str) -> Error {
     /// Capacity frees up as soon as sends complete, which takes about one Raft commit.
     const RETRY_AFTER_MS: u64 = 50;
-    client_errors::retryable(Code::Overloaded, message, RETRY_AFTER_MS)
+    client_errors::throttled(Code::Overloaded, message, RETRY_AFTER_MS)
 }
 
 /// Returns the error for a shard that has had no leader for a while, but may elect one at any time.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use roost_base::ids::{UserId, user_hash};
 use roost_base::metrics;
+use roost_base::problems::{self, Code};
 use roost_base::rate_limiters::FairShare;
 
 /// Maximum number of sessions per regular user. Each session can buffer megabytes for a stalled
@@ -60,6 +61,10 @@ impl SessionPermit {
             used: sessions.count,
         };
         let user_sessions = sessions.per_user.get(&user).copied().unwrap_or_default();
+        if user_sessions == 0 && !fair_share.has_capacity(1) {
+            let description = "sessions are refused, because it has reached session.sessions_max";
+            problems::record_failure(Code::RequestsRefused, "sessions", description);
+        }
         if user_sessions >= user_sessions_max
             || !fair_share.has_capacity(1)
             || !fair_share.allows(user_sessions, 1)

@@ -10,6 +10,7 @@ pub use provider::Provider;
 use provider::{Error, SmsMessage};
 use roost_base::auth::Hash;
 use roost_base::metrics;
+use roost_base::problems::{self, Code};
 use roost_cluster::replica::ExternalJob;
 use roost_cluster::router::Router;
 use roost_proto::storage::{SendPin, job};
@@ -80,11 +81,16 @@ impl JobHandler for SmsHandler {
             let delay_ms = now_ms.saturating_sub(pin.requested_ms);
             metrics::SMS_DELAY.handle().record(delay_ms as f64 / 1000.0);
             metrics::SMS_ATTEMPTS.of("sent").increment(1);
+            problems::record_success(Code::SmsFailing, "");
             return AttemptOutcome::Finished;
         };
         let retry_at_ms = retry_at_ms(job, now_ms).filter(|_| error.is_retryable());
         let result = retry_at_ms.map_or("given_up", |_| "retried");
         metrics::SMS_ATTEMPTS.of(result).increment(1);
+        if !error.concerns_only_this_sms() {
+            let description = format_args!("PINs cannot be sent: {error}");
+            problems::record_failure(Code::SmsFailing, "", description);
+        }
         let error = format!("{:#}", anyhow::Error::from(error));
         tracing::warn!(shard = %job.shard, error, result, "failed to send an SMS");
         retry_at_ms.map_or(AttemptOutcome::Finished, AttemptOutcome::RetryAt)

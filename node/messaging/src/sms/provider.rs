@@ -36,6 +36,15 @@ pub(super) enum Error {
 
 impl Error {
     /// Whether a retry of the same SMS may succeed.
+    /// Whether other messages are unaffected. Providers reject invalid numbers with 400.
+    pub(super) fn concerns_only_this_sms(&self) -> bool {
+        match self {
+            Self::NoProvider | Self::NoResponse(_) => false,
+            Self::Expired => true,
+            Self::Rejected { status, .. } => *status == StatusCode::BAD_REQUEST,
+        }
+    }
+
     pub(super) fn is_retryable(&self) -> bool {
         match self {
             Self::NoProvider | Self::NoResponse(_) => true,

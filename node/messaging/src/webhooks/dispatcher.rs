@@ -20,7 +20,8 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use roost_base::ids::{UserId, user_hash};
 use roost_base::logging::Throttle;
-use roost_base::metrics;
+use roost_base::problems::Code::WebhookFailing;
+use roost_base::{metrics, problems};
 use roost_cluster::raft::Role;
 use roost_cluster::replica::{ExternalJob, reader};
 use roost_proto::storage::job;
@@ -178,6 +179,7 @@ impl Dispatcher {
         match result.flatten() {
             Ok(()) => {
                 metrics::WEBHOOK_CALLS.of("done").increment(1);
+                problems::record_success(WebhookFailing, service.as_str());
                 Ok((call.chat, Some(progress)))
             }
             Err(error) if error.is::<WebhookRemoved>() => Err(error),
@@ -308,6 +310,8 @@ impl JobHandler for Webhooks {
 fn log_failure(service: &str, error: &anyhow::Error) {
     static FAILURES: Throttle = Throttle::new();
     metrics::WEBHOOK_CALLS.of("retried").increment(1);
+    let description = format_args!("the webhook of {service} keeps failing: {error:#}");
+    problems::record_failure(WebhookFailing, service, description);
     if let Some(count) = FAILURES.record() {
         let error = format!("{error:#}");
         tracing::warn!(

@@ -215,7 +215,7 @@ impl LocalSession {
         };
         let error = match timeout(BROADCAST_TIMEOUT, send_all).await {
             Ok(Err(error)) => error,
-            Ok(Ok(())) | Err(_) => client_errors::retryable(
+            Ok(Ok(())) | Err(_) => client_errors::throttled(
                 Code::Unavailable,
                 "timed out waiting for the rate limit or a shard; retry only the failed recipients",
                 0,

@@ -22,7 +22,7 @@ use futures::stream::FuturesUnordered;
 use in_flight::InFlightTracker;
 use roost_admin_client::{Admin, AdminError};
 use roost_base::ids::{CANARY_PREFIX, NodeId, ShardId};
-use roost_base::metrics;
+use roost_base::{metrics, problems};
 use roost_client::{
     AttachOptions, Client, Code, Credentials, Incoming, Options, SendOptions, Trust,
 };
@@ -36,6 +36,8 @@ const DEVICE: &str = "canary";
 const NODES_PER_SHARD: usize = 3;
 /// Maximum time to live of a canary message, because a stopped node may never return to receive it.
 const TIME_TO_LIVE_MAX: Duration = Duration::from_secs(3600);
+/// Delay above which messages count as late.
+const DELAY_MAX: Duration = Duration::from_secs(4);
 /// Delay before the canary restarts after an error. The error is logged.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
@@ -221,6 +223,10 @@ impl Canary {
                 .oldest_sent_at()
                 .map_or(0.0, |sent| sent.elapsed().as_secs_f64());
             metrics::CANARY_WAIT.of(shard).set(wait_secs);
+            if wait_secs > DELAY_MAX.as_secs_f64() {
+                let description = format_args!("canary messages through shard {shard} are late");
+                problems::record_failure(problems::Code::DeliveryStalled, "", description);
+            }
         }
     }
 
@@ -267,6 +273,8 @@ fn count_lost(shard: ShardId, lost: u64) {
     if lost > 0 {
         tracing::error!(%shard, lost, "accepted canary messages were lost");
         metrics::CANARY_LOST.handle().increment(lost);
+        let description = format_args!("shard {shard} has lost an accepted canary message");
+        problems::record_failure(problems::Code::MessageLost, "", description);
     }
 }
 

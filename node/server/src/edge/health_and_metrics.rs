@@ -20,8 +20,9 @@ use roost_base::metrics::Exposition;
 use roost_cluster::listener::{Connection, Listener, request_service};
 use roost_cluster::router::health;
 use roost_messaging::service_handle::ServiceHandle;
+use roost_proto::peer::StatusRequest;
 use tokio::runtime::{Builder as RuntimeBuilder, Handle};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
@@ -82,6 +83,8 @@ struct ProbeState {
     services: Arc<ServiceHandle>,
     /// The node's main runtime.
     runtime: Handle,
+    /// Limits the load that this unauthenticated port can put on the other nodes.
+    assessments: Arc<Semaphore>,
 }
 
 impl ProbeState {
@@ -152,6 +155,7 @@ fn routes(services: Arc<ServiceHandle>) -> Router {
         .with_state(ProbeState {
             services,
             runtime: Handle::current(),
+            assessments: Arc::new(Semaphore::new(1)),
         })
 }
 
@@ -178,22 +182,25 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
     connections.wait().await;
 }
 
-/// Reports whether this node has all of its replicas and their files. Unlike `/readyz`, this must
-/// not decide where clients are sent: a node serves them while it copies files.
+/// Reports whether other nodes can rely on this node's replicas. Unlike `/readyz`, this must not
+/// decide where clients are sent: a node serves them while it copies files.
 async fn caught_up(State(state): State<ProbeState>) -> (StatusCode, String) {
     // The check itself has no timeout, because it may have to list many files.
     if let Err(response) = state.clone().run_on_node(|_| ()).await {
         return response;
     }
-    let check = state.runtime.spawn(async move {
+    let check = state.runtime.clone().spawn(async move {
         let router = &state
             .services
             .sessions()
             .map_err(|error| error.message)?
             .router;
-        let status = health::local_status(router).await;
-        let problem = health::problem(&router.placement(), router.context.node_id, Some(&status));
-        problem.map_or(Ok(()), |problem| Err(format!("this node {problem}")))
+        let _permit = state.assessments.acquire().await;
+        let placement = router.placement();
+        let statuses = health::query_nodes(router, &placement, StatusRequest::default()).await;
+        let assessment = health::assess(router, &placement, &statuses);
+        let mut impairments = assessment.impairments(router.context.node_id);
+        (impairments.next()).map_or(Ok(()), |problem| Err(problem.message.clone()))
     });
     probe_response(check.await.unwrap_or_else(|error| Err(error.to_string())))
 }

@@ -29,7 +29,7 @@ pub(super) fn sessions(services: &ServiceHandle) -> Result<&Arc<Sessions>, HttpE
 
 fn not_ready() -> HttpError {
     let reason = "the node is waiting for its cluster";
-    HttpError(client_errors::retryable(Code::Unavailable, reason, 0))
+    HttpError(client_errors::throttled(Code::Unavailable, reason, 0))
 }
 
 /// Authenticates the calling device, and returns its identity and the media service.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use roost_base::logging::Throttle;
 use roost_base::metrics;
 use roost_base::metrics::{Exposition, UPKEEP_INTERVAL};
+use roost_base::problems::Code;
 use roost_cluster::context::NodeContext;
 use roost_cluster::raft::LogRetention;
 use roost_cluster::replica::Replicas;
@@ -16,6 +17,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// Interval between disk and store health checks.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks that the store's files still exist.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between checks of the free space. The reserve must last this long at full load.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time without a sync after which the node tests its disk with one.
@@ -34,6 +37,7 @@ pub(crate) fn start(replicas: &Arc<Replicas>) {
     context.spawn(send_heartbeats(Arc::clone(replicas)));
     context.spawn(monitor_disk(Arc::clone(replicas)));
     context.spawn(monitor_free_space(Arc::clone(context)));
+    context.spawn(monitor_store_files(Arc::clone(context)));
     context.spawn(record_store_metrics(Arc::clone(&context.store)));
     context.spawn(purge_logs(Arc::clone(replicas)));
     context.spawn(super::purges::run(Arc::clone(replicas)));
@@ -119,11 +123,6 @@ fn record_disk_space(context: &NodeContext, space: &DiskSpace) {
             "free disk space crossed the reserve threshold"
         );
     }
-    let warning = context.space.is_full().then_some(
-        "the disk is nearly full, so this node's replicas have stopped storing new messages; \
-         free up space or expand the volume",
-    );
-    (context.health).set_warning("full disk", warning.map(str::to_owned));
     metrics::DISK_FREE_BYTES
         .handle()
         .set(space.available_bytes as f64);
@@ -131,6 +130,32 @@ fn record_disk_space(context: &NodeContext, space: &DiskSpace) {
     let (reserved_bytes, waiting) = (context.space.reserved_bytes(), context.space.waiting());
     metrics::RESERVED_BYTES.handle().set(reserved_bytes as f64);
     metrics::WAITING_COPIES.handle().set(waiting.len() as f64);
+}
+
+/// Reports deleted files. The node keeps running, because the other nodes may need its data to
+/// rebuild theirs.
+async fn monitor_store_files(context: Arc<NodeContext>) {
+    let mut interval = ticker(FILE_CHECK_INTERVAL);
+    let mut was_deleted = false;
+    loop {
+        interval.tick().await;
+        let store = Arc::clone(&context.store);
+        let Ok(file) = tokio::task::spawn_blocking(move || store.find_deleted_file()).await else {
+            return;
+        };
+        let description = file.map(|file| {
+            format!(
+                "{} was deleted, so this node's data is lost as soon as it exits; follow the \
+                 runbook now",
+                file.display()
+            )
+        });
+        if let Some(description) = description.as_ref().filter(|_| !was_deleted) {
+            tracing::error!("{description}");
+        }
+        was_deleted = description.is_some();
+        context.health.set_problem(Code::StoreDeleted, description);
+    }
 }
 
 /// Periodically records the store's metrics. Runs in its own task and thread, because it blocks for

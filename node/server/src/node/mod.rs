@@ -32,6 +32,7 @@ use preflight::Resources;
 use roost_base::config::Config;
 use roost_base::ids::NodeId;
 use roost_base::metrics::Exposition;
+use roost_base::problems::Code;
 use roost_base::{failpoints, logging, metrics, versions};
 use roost_cluster::blobs::Blobs;
 use roost_cluster::context::{
@@ -40,8 +41,10 @@ use roost_cluster::context::{
 use roost_cluster::peer::grpc::Dialer;
 use roost_cluster::peer::{LinkLimits, Links, Peers as _, SyncCounts, Timeouts};
 use roost_cluster::replica::JobReceivers;
+use roost_cluster::router::health;
 use roost_cluster::space::Budget;
 use roost_cluster::syncer::Syncer;
+use roost_cluster::tls::public_certificate::ExpiryWarning;
 use roost_messaging::jobs::Worker;
 use roost_messaging::webhooks::Webhooks;
 use roost_messaging::{push, sms};
@@ -135,7 +138,7 @@ pub async fn run(
     let listeners = Listeners::start(ports, &bootstrap, certificate.as_ref()).await;
     if let Some(certificate) = certificate.clone() {
         let node = Arc::clone(context);
-        let report = move |warning| node.health.set_warning("certificate", warning);
+        let report = move |warning| report_certificate(&node.health, warning);
         context.spawn(async move { certificate.watch_files(report).await });
     }
     let node = tokio::select! {
@@ -146,6 +149,7 @@ pub async fn run(
     if let Some(node) = &node {
         listeners.serve(node, bucket);
         tracing::info!("node started");
+        context.spawn(health::export_metrics(Arc::clone(&node.router)));
         spawn_job_workers(node, sms_provider, push_services);
         if let Some(canary) = Canary::from_context(context, local_client, certificate) {
             context.spawn(canary.run());
@@ -156,6 +160,16 @@ pub async fn run(
         () = context.store_failed.cancelled() => {}
     }
     Ok(drain(context, node, listeners).await)
+}
+
+fn report_certificate(health: &Health, warning: Option<ExpiryWarning>) {
+    let (expiring, expired) = match warning {
+        Some(warning @ ExpiryWarning::Soon(_)) => (Some(warning.to_string()), None),
+        Some(warning @ ExpiryWarning::Expired(_)) => (None, Some(warning.to_string())),
+        None => (None, None),
+    };
+    health.set_warning("certificate", expiring);
+    health.set_problem(Code::CertificateExpired, expired);
 }
 
 /// Spawns the workers that send SMS PINs, push notifications and webhooks.

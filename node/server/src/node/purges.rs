@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use roost_base::metrics;
+use roost_base::problems::Code;
 use roost_cluster::context::NodeContext;
 use roost_cluster::replica::Replicas;
 use roost_cluster::rocks::disk_space;
@@ -70,7 +71,7 @@ pub(super) async fn run(replicas: Arc<Replicas>) {
         };
         purged_up_to = tokio::select! {
             started_at = next_purge => started_at,
-            never = report_age(purged_up_to, deadline) => match never {},
+            never = report_age(context, purged_up_to, deadline) => match never {},
         };
     }
 }
@@ -165,10 +166,16 @@ async fn purge(context: &NodeContext) -> anyhow::Result<()> {
     }
 }
 
-async fn report_age(purged_up_to: Instant, deadline: Duration) -> std::convert::Infallible {
+async fn report_age(
+    context: &NodeContext,
+    purged_up_to: Instant,
+    deadline: Duration,
+) -> std::convert::Infallible {
     loop {
         let ratio = purged_up_to.elapsed().div_duration_f64(deadline);
         metrics::PURGE_AGE_RATIO.handle().set(ratio);
+        let description = "deleted data has stayed on the disk beyond storage.purge_deadline_ms";
+        (context.health).set_problem(Code::PurgeOverdue, (ratio > 1.0).then_some(description));
         sleep(POLL_INTERVAL).await;
     }
 }

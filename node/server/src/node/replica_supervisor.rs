@@ -15,6 +15,7 @@ use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_base::failpoints::Failpoint;
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
+use roost_base::problems::Code;
 use roost_base::{failpoints, metrics};
 use roost_cluster::context::{NodeContext, Placement};
 use roost_cluster::raft::{self, GroupFailure};
@@ -343,9 +344,11 @@ impl Supervisor {
             .set(corrupt_replicas.len() as f64);
         let lost_count = in_state(ReplicaState::Lost).count();
         metrics::LOST_REPLICAS.handle().set(lost_count as f64);
-        let warning = (!corrupt_replicas.is_empty())
+        let description = (!corrupt_replicas.is_empty())
             .then(|| format!("corrupt replicas: {}", corrupt_replicas.join("; ")));
-        self.context.health.set_warning("corruption", warning);
+        self.context
+            .health
+            .set_problem(Code::Corruption, description);
         let progress = rebuild::progress(self.context.node_id, placement, replica_rows);
         self.context.health.set_rebuild_progress(progress);
     }

@@ -43,6 +43,8 @@ fn expected_violation(failpoint: Failpoint) -> Option<&'static str> {
         Failpoint::RecoveryIgnoresSplits => return None,
         // See `message_content` in the process tests.
         Failpoint::ContentUnchecked => return None,
+        // See `detect_false_verdict` in `xtask`.
+        Failpoint::AlwaysHealthy => return None,
     })
 }
 
@@ -126,9 +128,10 @@ fn first_seed_to_try(failpoint: Failpoint) -> u64 {
         Failpoint::AnyClock => 110,
         Failpoint::CommitAlone => 4,
         Failpoint::StaleReads => 96,
-        Failpoint::OutboxNotCopied => 38,
-        Failpoint::RowUnchecked => 17,
+        Failpoint::OutboxNotCopied => 105,
+        Failpoint::RowUnchecked => 25,
         Failpoint::ChildRepeatsRows => 11,
+        Failpoint::MoveWithoutFiles => 29,
         _ => *SEEDS.start(),
     }
 }

@@ -29,6 +29,7 @@ pub use accounts::pubsub::{
 pub use accounts::push_eligibility::required_push;
 pub use accounts::push_targets_and_jobs::TOKEN_BYTES_MAX;
 pub use accounts::settings::LINK_TTL_MS;
+pub use accounts::sms_budget::sms_count;
 pub use accounts::webhooks::message_id;
 pub use engine::apply_context::client_time_lag_ms;
 pub(crate) use engine::apply_context::level_after;

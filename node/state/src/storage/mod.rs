@@ -235,6 +235,12 @@ pub trait Store: Read + 'static {
         0
     }
 
+    /// Returns a file that the store needs after a restart, but that something else has deleted.
+    /// This blocks.
+    fn find_deleted_file(&self) -> Option<std::path::PathBuf> {
+        None
+    }
+
     /// Returns the store's resource usage, for metrics. Reads file metadata, so it may block while
     /// the disk is stalled.
     ///

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use roost_base::ids::{NodeId, ShardId};
+use roost_base::problems::Code;
 use roost_proto::peer::{FileDigest, FileReport, FindRequiredMedia, shard_request, shard_response};
 use roost_proto::storage::{ChangeMedia, change_media, command};
 use roost_state::shard::read::MediaPage;
@@ -102,10 +103,8 @@ impl<'r> Scanner<'r> {
         };
         let context = &self.router.context;
         if context.config.media.bucket.is_empty() && page.iter().any(|(.., row)| row.is_in_bucket) {
-            let warning = "some user files are in a bucket, but media.bucket is not set";
-            context
-                .health
-                .set_warning("bucket", Some(warning.to_owned()));
+            let description = "some user files are in a bucket, but media.bucket is not set";
+            (context.health).set_problem(Code::BucketFailing, Some(description));
         }
         let (present, mut missing) = self.partition_by_presence(page).await?;
         self.set_lost(shard, &present, false).await;

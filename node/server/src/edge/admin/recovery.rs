@@ -166,7 +166,7 @@ fn describe_loss(replica: &RecoverResponse, node: &str) -> String {
 
 /// Returns a clause about the earlier files that the chosen replica lacks, if there may be any.
 async fn describe_file_loss(router: &Router, node: NodeId, shard: ShardId) -> String {
-    let status = health::query_node(router, node, STATUS_TIMEOUT).await;
+    let status = health::query_node(router, node, health::REPLICAS_ONLY).await;
     let mut replicas = status.into_iter().flat_map(|status| status.replicas);
     let report = replicas
         .find(|replica| replica.shard == shard.0)

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use roost_base::ids::{NodeId, ShardId};
+use roost_base::ids::ShardId;
 use roost_cluster::context::Placement;
 use roost_cluster::controller::rebalance::ClusterView;
 use roost_cluster::router::Router;
-use roost_cluster::router::health::{self, NodeStatuses, Problem};
+use roost_cluster::router::health::{self, Assessment, NodeStatuses};
 use roost_proto::admin::{Node, Queues, Replica, Shard, StatusResponse};
 use roost_proto::peer;
 use roost_proto::storage::Move;
@@ -18,14 +18,16 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
     // If the meta shard has no quorum, fall back to this node's cached placement.
     let result = router.refresh_placement(STATUS_TIMEOUT).await;
     let placement = result.unwrap_or_else(|_| router.placement());
-    let responses = health::query_nodes(router, &placement, STATUS_TIMEOUT).await;
-    let problem = |id: &NodeId| health::problem(&placement, *id, responses[id].as_ref());
+    let responses = health::query_nodes(router, &placement, peer::StatusRequest::default()).await;
+    let assessment = health::assess(router, &placement, &responses);
     let view = ClusterView::new(router);
     let nodes = placement.nodes().iter().map(|(id, node)| Node {
         id: id.to_string(),
         name: node.name.clone(),
         address: node.client_address.clone(),
-        ready: responses[id].as_ref().is_some_and(|status| status.ready),
+        ready: responses[id]
+            .as_ref()
+            .is_some_and(|status| status.not_ready_reason.is_none()),
         feature_level_min: node.feature_level_min,
         feature_level_max: node.feature_level_max,
         load: responses[id].as_ref().and_then(|status| status.load),
@@ -34,24 +36,22 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         state: placement.node_state(*id).unwrap_or_default().into(),
         blocked_reason: nodes::blocked_reason(&placement, &view, *id).unwrap_or_default(),
         wait_reasons: nodes::wait_reasons(&placement, &responses, *id),
-        problem: problem(id)
-            .map(|problem| problem.to_string())
+        stop_blocker: assessment
+            .stop_blockers
+            .get(id)
+            .cloned()
             .unwrap_or_default(),
     });
     let mut nodes: Vec<Node> = nodes.collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let is_splitting = placement.target_shards > placement.shards;
     let split_advice = split_advice(&placement, &responses).filter(|_| !is_splitting);
-    let missing_files = placement.nodes().keys().map(|id| match problem(id) {
-        Some(Problem::MissingFiles(count)) => count,
-        _ => 0,
-    });
     let listed: BTreeSet<ShardId> = placement.all_shards().collect();
     let mut replicas = responses.values().flatten().flat_map(|it| &it.replicas);
     StatusResponse {
         has_unlisted_shard: replicas.any(|replica| !listed.contains(&ShardId(replica.shard))),
-        missing_file_copies: missing_files.sum(),
-        lost_files: health::lost_files(&placement, &responses),
+        missing_file_copies: assessment.missing_file_copies,
+        lost_files: assessment.lost_files,
         moves: unfinished_moves(&placement, &responses),
         target_shards: if is_splitting {
             placement.target_shards
@@ -63,7 +63,7 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         nodes,
         shards: placement
             .all_shards()
-            .map(|shard| shard_status(&placement, shard, &responses))
+            .map(|shard| shard_status(&placement, shard, &responses, &assessment))
             .collect(),
         queues: Some(queue_totals(&responses)),
         warnings: responses
@@ -71,7 +71,6 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
             .flatten()
             .flat_map(|status| status.warnings)
             .chain(split_advice)
-            .chain(bucket_warning(&placement))
             .chain(zone_warnings(&placement))
             .collect(),
         moves_paused: placement.moves_paused,
@@ -83,6 +82,8 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
         },
         backup_ms: placement.backup_ms,
         restores: placement.restores.clone(),
+        verdict: assessment.verdict().into(),
+        problems: assessment.problems,
     }
 }
 
@@ -96,7 +97,7 @@ fn unfinished_moves(placement: &Placement, responses: &NodeStatuses) -> Vec<Move
             let reason = match &replica.files {
                 _ if !placed.any(|(id, _)| id.0 == replica.replica) => continue,
                 Some(files) if files.missing == 0 => continue,
-                Some(files) => format!("it {}", Problem::MissingFiles(files.missing)),
+                Some(files) => format!("it has yet to copy user files: {}", files.missing),
                 None => "it has yet to catch up and check its user files".to_owned(),
             };
             moves.push(Move {
@@ -127,7 +128,7 @@ fn split_advice(placement: &Placement, responses: &NodeStatuses) -> Option<Strin
     const ACCOUNTS_MAX: u64 = 500_000;
     /// Number of nodes up to which any shard count is reasonable.
     const SMALL_CLUSTER_NODES: usize = 8;
-    let accounts = leaders(responses).map(|(_, it)| it.accounts).max();
+    let accounts = leaders(responses).map(|it| it.accounts).max();
     let shards = placement.shards as usize;
     let nodes = placement.nodes().len();
     let reason = match accounts {
@@ -138,20 +139,6 @@ fn split_advice(placement: &Placement, responses: &NodeStatuses) -> Option<Strin
         _ => return None,
     };
     Some(format!("{reason}; add shards with `roost shard double`"))
-}
-
-fn bucket_warning(placement: &Placement) -> Option<String> {
-    (!placement.agrees_on_bucket()).then(|| {
-        let nodes = placement.nodes().values();
-        let settings: Vec<_> = nodes
-            .map(|node| format!("{} has {:?}", node.name, node.bucket))
-            .collect();
-        format!(
-            "media.bucket differs between nodes, so new files stay on the disks and some downloads \
-             may fail: {}",
-            settings.join(", ")
-        )
-    })
 }
 
 /// Returns a warning for each zone whose failure would leave a shard without a quorum.
@@ -194,21 +181,23 @@ fn majority_zone<'a>(zones: &[&'a str]) -> Option<&'a str> {
         .or_else(|| majority(zones))
 }
 
-fn leaders(responses: &NodeStatuses) -> impl Iterator<Item = (NodeId, &peer::ReplicaStatus)> {
-    responses.iter().flat_map(|(node, status)| {
-        let replicas = status.iter().flat_map(|status| &status.replicas);
-        replicas
-            .filter(|replica| replica.is_leader)
-            .map(move |replica| (*node, replica))
-    })
+fn leaders(responses: &NodeStatuses) -> impl Iterator<Item = &peer::ReplicaStatus> {
+    let replicas = responses.values().flatten().flat_map(|it| &it.replicas);
+    replicas.filter(|replica| replica.is_leader)
 }
 
-fn shard_status(placement: &Placement, shard: ShardId, responses: &NodeStatuses) -> Shard {
-    // After a partition, two replicas may claim leadership. The higher term wins.
-    let leader = leaders(responses)
-        .filter(|(_, replica)| replica.shard == shard.0)
-        .max_by_key(|(_, replica)| replica.term);
-    let last_log = leader.map_or(0, |(_, replica)| replica.last_log_index);
+fn shard_status(
+    placement: &Placement,
+    shard: ShardId,
+    responses: &NodeStatuses,
+    assessment: &Assessment,
+) -> Shard {
+    let leader = assessment.leaders.get(&shard);
+    let leader_status = leader.and_then(|(node, _)| {
+        let mut replicas = responses.get(node)?.as_ref()?.replicas.iter();
+        replicas.find(|replica| replica.shard == shard.0)
+    });
+    let last_log = leader_status.map_or(0, |replica| replica.last_log_index);
     let replicas = placement.replicas(shard).iter().map(|(id, node)| {
         let replica_status = responses
             .get(node)
@@ -232,15 +221,15 @@ fn shard_status(placement: &Placement, shard: ShardId, responses: &NodeStatuses)
     Shard {
         id: shard.0,
         leader: leader.map(|(node, _)| node.to_string()).unwrap_or_default(),
-        term: leader.map_or(0, |(_, replica)| replica.term),
-        time_ahead_ms: leader.map_or(0, |(_, replica)| replica.time_ahead_ms),
+        term: leader.map_or(0, |(_, term)| *term),
+        time_ahead_ms: leader_status.map_or(0, |replica| replica.time_ahead_ms),
         replicas: replicas.collect(),
     }
 }
 
 fn queue_totals(responses: &NodeStatuses) -> Queues {
     let mut queues = Queues::default();
-    for (_, replica) in leaders(responses) {
+    for replica in leaders(responses) {
         queues.entries += replica.queued_entries;
         queues.bytes += replica.queued_bytes;
         queues.oldest_entry_age_ms = queues.oldest_entry_age_ms.max(replica.oldest_entry_age_ms);

@@ -219,7 +219,7 @@ impl Bootstrap {
         let warning = self.foreign_nodes.lock().warning();
         self.context
             .health
-            .set_warning("other cluster", warning.clone());
+            .set_problem(roost_base::problems::Code::OtherCluster, warning.clone());
         warning
     }
 

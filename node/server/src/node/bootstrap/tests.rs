@@ -161,7 +161,8 @@ async fn nodes_of_different_clusters_warn_about_each_other() {
     let restored = Node::start();
     let old = Node::start();
     let empty = Node::start();
-    let warnings = |node: &Node| node.bootstrap.context.warnings().join("\n");
+    let warnings =
+        |node: &Node| String::from_iter(node.bootstrap.context.health.problems().into_values());
     let restored_id = restored
         .bootstrap
         .wait_for_cluster()

@@ -28,7 +28,7 @@ fn end_to_end_delivery() {
     let (mut receiver, _) = runtime.block_on(connect(&scenario, 1, to));
     // Finish each node's first check of its files, which makes followers apply their logs early.
     for router in (0..NODES).filter_map(|node| scenario.cluster.router(node)) {
-        runtime.block_on(health::local_status(&router));
+        runtime.block_on(health::local_status(&router, health::REPLICAS_ONLY));
     }
     count_instructions(|| {
         runtime.block_on(async {

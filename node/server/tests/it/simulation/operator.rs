@@ -10,6 +10,7 @@ use roost_cluster::blobs::BlobId;
 use roost_cluster::controller::disk_loss_impact::{Loss, analyze_loss};
 use roost_cluster::replica::reader;
 use roost_cluster::router::{Router, health};
+use roost_proto::peer::StatusRequest;
 use roost_proto::storage::{StartMove, command};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -177,9 +178,7 @@ impl Operator<'_> {
             }
         }
         let report = async || {
-            let placement = self.scenario.cluster.latest_placement();
-            let statuses = health::query_nodes(&self.router(0), &placement, REQUEST_TIMEOUT).await;
-            let count = health::lost_files(&placement, &statuses);
+            let count = self.assess().await.lost_files;
             Vec::from_iter((count != 1).then(|| format!("{count} files are reported")))
         };
         self.wait_for("one lost file", report).await;
@@ -190,17 +189,20 @@ impl Operator<'_> {
         self.scenario.count_event("lost file");
     }
 
+    async fn assess(&self) -> health::Assessment {
+        let (router, placement) = (self.router(0), self.scenario.cluster.latest_placement());
+        let statuses = health::query_nodes(&router, &placement, StatusRequest::default()).await;
+        health::assess(&router, &placement, &statuses)
+    }
+
+    /// Ignores lost files, which one procedure causes on purpose, and the lack of space that delays
+    /// a repair, which would hide a failure to report the missing files.
     async fn wait_until_healthy(&self) {
         let problems = async || {
-            let placement = self.scenario.cluster.latest_placement();
-            let statuses = health::query_nodes(&self.router(0), &placement, REQUEST_TIMEOUT).await;
-            let problems = statuses.iter().filter_map(|(node, status)| {
-                Some(format!(
-                    "{node} {}",
-                    health::problem(&placement, *node, status.as_ref())?
-                ))
-            });
-            problems.collect()
+            let problems = self.assess().await.problems.into_iter();
+            let problems =
+                problems.filter(|it| !matches!(&*it.code, "files_lost" | "disk_space_low"));
+            problems.map(|problem| problem.message).collect()
         };
         self.wait_for("a healthy cluster", problems).await;
     }

@@ -32,14 +32,20 @@ pub(crate) fn reserve_sms(ctx: &mut ApplyContext<'_, '_>, command: &ReserveSms) 
     }
 }
 
-/// Reserves one SMS. On failure, returns the milliseconds until the budget resets.
-fn try_reserve(applied: &mut AppliedState, limits: &Limits, request: u64) -> Result<(), u64> {
-    let today = day(applied.time_ms);
-    let used_count = if applied.sms_day == today {
+/// Returns the number of SMS messages that were reserved on the day (UTC) of `time_ms`.
+#[must_use]
+pub fn sms_count(applied: &AppliedState, time_ms: u64) -> u64 {
+    if applied.sms_day == day(time_ms) {
         applied.sms_count
     } else {
         0
-    };
+    }
+}
+
+/// Reserves one SMS. On failure, returns the milliseconds until the budget resets.
+fn try_reserve(applied: &mut AppliedState, limits: &Limits, request: u64) -> Result<(), u64> {
+    let today = day(applied.time_ms);
+    let used_count = sms_count(applied, applied.time_ms);
     if used_count >= limits.sms_per_day_max {
         return Err(DAY_MS - applied.time_ms % DAY_MS);
     }

@@ -1,0 +1,76 @@
+//! A node's report on itself.
+
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use roost_base::ids::{NodeId, ShardId};
+use roost_base::metrics::Exposition;
+use roost_base::problems::Code;
+use roost_proto::admin::Problem;
+use roost_proto::peer::{Fitness, Link, LinkState, StatusRequest, StatusResponse};
+
+use crate::controller::watched_peers;
+use crate::router::Router;
+
+/// Timeout for the test of a link, unless the network is slow. At most half the timeout of the
+/// status request, so that one dead node does not make all others seem unresponsive.
+const LINK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns this node's status, after testing its links and checking its files.
+pub async fn local_status(router: &Router, request: StatusRequest) -> StatusResponse {
+    let context = &router.context;
+    let refresh_files = async {
+        if !request.is_brief {
+            router.inventory.refresh().await;
+        }
+    };
+    let (links, ()) = join(test_links(router, request), refresh_files).await;
+    let mut problems = context.problems();
+    if router.replicas.has_reached_sms_limit() {
+        let reason = "the cluster has reached sms.per_day_max, so nobody can sign up until \
+             midnight UTC";
+        problems.push((Code::SmsLimitReached, reason.to_owned()));
+    }
+    let fitness = problems.iter().map(|(code, _)| code.fitness()).min();
+    let problems = problems.into_iter().map(|(code, description)| Problem {
+        nodes: vec![context.node_id.to_string()],
+        ..code.problem(format!("{}: {description}", context.config.name))
+    });
+    let metrics = context.metrics.as_ref().filter(|_| !request.is_brief);
+    StatusResponse {
+        not_ready_reason: router.readiness().err(),
+        replicas: (router.replicas).status(request, |replica| router.inventory.report(replica)),
+        warnings: context.warnings(),
+        load: metrics.map(Exposition::load),
+        has_files: context.blobs.has_files(),
+        problems: problems.collect(),
+        fitness: fitness.unwrap_or(Fitness::Sound).into(),
+        links,
+    }
+}
+
+/// Sends a full-size packet to other nodes, on the connections that carry entries.
+async fn test_links(router: &Router, request: StatusRequest) -> Vec<Link> {
+    let Router {
+        context, replicas, ..
+    } = router;
+    let placement = router.placement();
+    let watches_all = replicas.get(ShardId::META).is_some();
+    let mut peers = watched_peers(&placement, context.node_id, watches_all);
+    peers.retain(|node| !request.skips_links && !placement.has_left(*node));
+    let timeout = LINK_TIMEOUT.max(context.config.raft.call_timeout_min() / 2);
+    let test = async |node: NodeId| {
+        let state = if replicas.can_send_entries(node, timeout).await {
+            LinkState::Up
+        } else if replicas.peer_health.is_link_broken(node) {
+            LinkState::OnlyHeartbeats
+        } else {
+            LinkState::Down
+        };
+        Link {
+            node: node.to_string(),
+            state: state.into(),
+        }
+    };
+    join_all(peers.into_iter().map(test)).await
+}
