@@ -30,6 +30,7 @@ def fetch(server, path, **params):
 
 def query_series(args, target):
     """Yields the label and the (timestamp, value) pairs of each series that a query returns."""
+    start = args.end if target.get("instant") else args.start
     if args.instance is None and '="$instance"' in target["expr"]:
         sys.exit("plot.py: this dashboard shows one node; select it with --instance")
     # An unknown variable raises an error, instead of producing an empty panel.
@@ -41,7 +42,7 @@ def query_series(args, target):
         __range=f"{args.minutes}m",
     )
     for result in fetch(
-        args.prometheus, "query_range", query=query, start=args.start, end=args.end, step=args.step
+        args.prometheus, "query_range", query=query, start=start, end=args.end, step=args.step
     ):
         label = target.get("legendFormat", "")
         for name, value in result["metric"].items():
@@ -66,6 +67,14 @@ def format_value(value, unit):
         value, power = value / base, power + 1
     suffix = {"s": " s", "bytes": "B" if power else " B", "ops": "/s"}.get(unit, "")
     return f"{value:.3g}{prefixes[power]}{suffix}"
+
+
+def format_stat(value, defaults):
+    """Formats the value of a stat panel, which may map it to a text."""
+    for mapping in defaults.get("mappings", []):
+        if text := mapping["options"].get(f"{value:g}", {}).get("text"):
+            return text
+    return format_value(value, defaults.get("unit"))
 
 
 def draw_chart(args, lines, unit, left, top, width, height):
@@ -113,15 +122,15 @@ def draw_dashboard(args, dashboard):
             sys.exit(f"plot.py: cannot render {panel['type']} panels")
         yield f'<rect x="{left}" y="{top}" width="{width}" height="{height}" fill="#fff" stroke="#d5d5d5"/>'
         yield f'<text x="{left + 10}" y="{top + 18}" font-weight="bold">{escape(panel["title"])}</text>'
-        unit = panel["fieldConfig"]["defaults"].get("unit")
+        defaults = panel["fieldConfig"]["defaults"]
         lines = [line for target in panel.get("targets", []) for line in query_series(args, target)]
         if not lines:
             print(f"plot.py: no data for {panel['title']!r}", file=sys.stderr)
         if panel["type"] == "stat":
-            last = [format_value(points[-1][1], unit) for _, points in lines if points]
+            last = [format_stat(points[-1][1], defaults) for _, points in lines if points]
             yield f'<text x="{left + 10}" y="{top + 70}" font-size="28">{escape(", ".join(last) or "no data")}</text>'
         else:
-            yield from draw_chart(args, lines, unit, left, top, width, height)
+            yield from draw_chart(args, lines, defaults.get("unit"), left, top, width, height)
     alerts = fetch(
         args.prometheus,
         "query_range",

@@ -2,6 +2,8 @@
 global:
   scrape_interval: 5s
   evaluation_interval: 15s
+  # The alerts link to your copy of docs/operate/runbook.md.
+  # external_labels: {roost_runbook: "https://wiki.example.com/roost/runbook"}
 rule_files: [rules/roost.yaml]
 scrape_configs:
 - job_name: roost

@@ -28,6 +28,7 @@ macro_rules! scenarios {
 
 scenarios! {
     accounts = "accounts",
+    alerts = "alerts",
     connections = "connections",
     corruption = "corruption",
     five_nodes = "kill-minority",
@@ -36,7 +37,7 @@ scenarios! {
     membership = "membership",
     network = "partitions+links",
     operations = "history+shard-split+mixed-versions+backup-restore",
-    processes_and_clocks = "processes+clocks+known-loss-cases",
+    processes_and_clocks = "kill-leader+pause-leader+rolling-restart+clocks+known-loss-cases",
     root_combined = "pair+triple",
     root_disks_and_memory = "memory+disks+disk-space",
     wan = "wan",

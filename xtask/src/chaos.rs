@@ -20,6 +20,7 @@ const TOOLS: &[(&str, &str)] = &[
     ("/usr/sbin/mkfs.ext4 /sbin/mkfs.ext4", "e2fsprogs"),
     ("/usr/bin/unshare", "util-linux"),
     ("/usr/bin/openssl", "openssl"),
+    ("/usr/bin/python3", "python3"),
 ];
 
 /// The binaries of a run.
@@ -27,7 +28,7 @@ const BINARIES: [&str; 3] = ["roost", "chaos", "native-sdk-device"];
 
 /// Scenarios for [`run_long`]: every fault, with all three-node faults on one cluster.
 const LONG_SCENARIOS: &str = "smoke+disk-space,wan,kill-half,kill-minority+pair+triple,accounts,\
-    membership,history+shard-split+mixed-versions+backup-restore";
+    alerts,membership,history+shard-split+mixed-versions+backup-restore";
 /// The same faults with the opposite setting for server-side history.
 const HISTORY_SCENARIOS: &str = "history+smoke,history+accounts,shard-split+backup-restore";
 
@@ -117,6 +118,7 @@ pub(crate) fn prepare_command(workspace: &Workspace, options: &[&str]) -> Result
 /// Installs and builds everything that a run needs, and returns its environment variables.
 pub(crate) fn prepare_environment(workspace: &Workspace) -> Result<[(&'static str, OsString); 2]> {
     system_packages::install(&missing_packages())?;
+    system_packages::ensure_prometheus()?;
     ensure!(
         has_network_namespaces(),
         "network namespaces require root on this system: rerun as root"

@@ -49,12 +49,12 @@ pub(crate) fn ensure() -> Result<()> {
 /// See [`ensure`].
 pub(crate) fn ensure_test_tools() -> Result<()> {
     ensure_python()?;
-    let commands: [(&str, &str, &[&str]); 6] = [
+    ensure_prometheus()?;
+    let commands: [(&str, &str, &[&str]); 5] = [
         ("go-sendxmpp", "go-sendxmpp", &["--version"]),
         ("mcabber", "mcabber", &["-V"]),
         ("bsdutils", "script", &["--version"]),
         ("openssl", "openssl", &["version"]),
-        ("prometheus", "promtool", &["--version"]),
         ("strace", "strace", &["--version"]),
     ];
     let eatmydata = format!("/usr/lib/{}-linux-gnu/libeatmydata.so", env::consts::ARCH);
@@ -74,6 +74,18 @@ pub(crate) fn ensure_test_tools() -> Result<()> {
     let packages = commands.into_iter().chain(files);
     let missing = packages.filter_map(|(package, is_present)| (!is_present).then_some(package));
     install_without_services(&missing.collect::<Vec<_>>())
+}
+
+/// Ensures that `prometheus` and `promtool` are installed. Does not start the service.
+///
+/// # Errors
+///
+/// See [`ensure`].
+pub(crate) fn ensure_prometheus() -> Result<()> {
+    if output(Command::new("promtool").arg("--version")).is_ok() {
+        return Ok(());
+    }
+    install_without_services(&["prometheus"])
 }
 
 /// Ensures that the example tests can create a Python virtual environment. Debian ships the `venv`

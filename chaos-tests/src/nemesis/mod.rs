@@ -38,6 +38,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
 use crate::hosts::{Hosts, PACKET_BYTES_MIN, ProbeResult};
+use crate::monitoring::Monitoring;
 use roost_test_harness::test_cluster::{TestCluster, poll_until};
 
 /// Timeout for a probe packet, whether the link is expected to be up or down.
@@ -73,6 +74,8 @@ pub struct FaultContext {
     /// The node whose disk has been corrupted, if any. Corruption can stay latent until the data is
     /// read, so corrupting a second node could cost a shard its majority.
     pub bad_disk_node: Option<u16>,
+    /// Prometheus, if the scenario checks the alerts and dashboards.
+    pub monitoring: Option<Monitoring>,
 }
 
 /// The future returned by each phase of a fault.

@@ -25,6 +25,8 @@ pub enum KillTarget {
     Leader,
     /// As many nodes as every shard can tolerate losing.
     Minority,
+    /// So many nodes that every shard loses its majority.
+    Majority,
     /// Every node.
     All,
 }
@@ -55,13 +57,14 @@ impl Fault for Kill {
             KillTarget::One => "a node is killed with SIGKILL",
             KillTarget::Leader => "a leader is killed with SIGKILL",
             KillTarget::Minority => "a minority of the nodes is killed with SIGKILL",
+            KillTarget::Majority => "a majority of the nodes is killed with SIGKILL",
             KillTarget::All => "all nodes are killed with SIGKILL",
         }
         .to_owned()
     }
 
     fn keeps_majority(&self) -> bool {
-        self.target != KillTarget::All
+        !matches!(self.target, KillTarget::Majority | KillTarget::All)
     }
 
     fn targets(&self) -> Vec<u16> {
@@ -78,6 +81,7 @@ impl Fault for Kill {
                     vec![leader]
                 }
                 KillTarget::Minority => ctx.random_nodes(ctx.minority_size()),
+                KillTarget::Majority => ctx.random_nodes(ctx.nodes() - ctx.minority_size()),
                 KillTarget::All => ctx.random_nodes(ctx.nodes()),
             };
             self.pids = self

@@ -112,6 +112,12 @@ pub const FAULTS: &[FaultSpec] = &[
         constructor: || Box::<HalfDown>::default(),
     },
     FaultSpec {
+        name: "kill-majority",
+        description: "two of three nodes are killed with SIGKILL",
+        requirements: BASIC,
+        constructor: || Box::new(Kill::new(KillTarget::Majority)),
+    },
+    FaultSpec {
         name: "kill-all",
         description: "all nodes are killed with SIGKILL simultaneously",
         requirements: BASIC,

@@ -173,6 +173,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
         users: participants.users(),
         faulted_nodes: Vec::new(),
         bad_disk_node: None,
+        monitoring: None,
         members: (1..=bootstrap_nodes).collect(),
         replicas: replicas as usize,
     };
@@ -219,6 +220,9 @@ fn settings(scenario: &Scenario) -> String {
          {SENDER_DEDUP_ENTRIES}\n[raft]\nconsistency_check_interval_ms = 20000\n",
         queue_limit(requirements)
     );
+    if scenario.has_alerts() {
+        toml.insert_str(0, crate::monitoring::SETTINGS);
+    }
     if requirements.wan {
         toml += "election_timeout_ms = 1500\n";
     }

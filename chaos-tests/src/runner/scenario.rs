@@ -21,6 +21,12 @@ impl Scenario {
         self.name.split('+').any(|part| part == HISTORY)
     }
 
+    /// Whether Prometheus monitors the cluster, and its alerts are checked against the faults.
+    #[must_use]
+    pub fn has_alerts(&self) -> bool {
+        self.name.split('+').any(|part| part == ALERTS)
+    }
+
     /// Returns the combined requirements of all faults.
     #[must_use]
     pub fn requirements(&self) -> Requirements {
@@ -45,6 +51,8 @@ impl Scenario {
 
 /// The scenario in which users sign up.
 const ACCOUNTS: &str = "accounts";
+/// The scenario that checks the alerts and dashboards, also for the faults that it is joined with.
+const ALERTS: &str = "alerts";
 /// The scenario that enables server-side history, also for the scenarios that it is joined with.
 const HISTORY: &str = "history";
 /// The scenario with every three-node fault, and a variant that omits the faults that require root.
@@ -82,6 +90,11 @@ const SETS: &[(&str, &str, &[&str])] = &[
             "rolling-restart",
             "kill-all*2",
         ],
+    ),
+    (
+        ALERTS,
+        "the alerts and dashboards must reflect each fault, as evaluated by a real Prometheus",
+        &["kill-one", "kill-majority", "kill-all"],
     ),
     (
         HISTORY,

@@ -13,6 +13,7 @@ use super::{
     LIVENESS_ACCEPTED_MIN, LIVENESS_DELIVERED_MIN, LIVENESS_TIMEOUT, Options, RECOVERY_TIMEOUT,
     log_progress,
 };
+use crate::monitoring::Monitoring;
 use crate::nemesis::{Fault, FaultContext};
 use crate::workload::Workload;
 use roost_checker::history::Event;
@@ -33,6 +34,9 @@ pub(super) async fn run_faults(
 ) -> Result<()> {
     let deadline = Instant::now() + options.min_duration;
     wait_for_fault_free_progress(workload).await?;
+    if options.scenario.has_alerts() {
+        ctx.monitoring = Some(Monitoring::start(&ctx.cluster).await?);
+    }
     let mut fault_number = 0;
     loop {
         for spec in &options.scenario.faults {
@@ -49,8 +53,14 @@ pub(super) async fn run_faults(
             let observers = Observers::running(ctx, &[])?;
             let result = observers.wait_until_healthy(ignored.as_slice()).await;
             result.with_context(|| spec.name)?;
+            if let Some(monitoring) = &ctx.monitoring {
+                monitoring.check_healthy().await.context(spec.name)?;
+            }
         }
         if Instant::now() >= deadline {
+            if let Some(monitoring) = &ctx.monitoring {
+                monitoring.check_queries().await?;
+            }
             return Ok(());
         }
     }
@@ -199,6 +209,10 @@ async fn hold_fault(
         let current = Traffic::sample(workload);
         let is_live = !fault.keeps_majority() || current.is_enough_since(baseline);
         if is_done && is_live && start.elapsed() >= options.hold {
+            if let Some(monitoring) = &ctx.monitoring {
+                let alerts = monitoring.check_fault(fault.keeps_majority()).await?;
+                log_progress(&format!("  firing: {alerts:?}"));
+            }
             return Ok(());
         }
         if workload.has_failed() {

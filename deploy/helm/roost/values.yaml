@@ -92,9 +92,11 @@ monitoring:
   # The next two need the Prometheus Operator.
   podMonitor: false
   alerts: false
+  # URL of your copy of docs/operate/runbook.md, which the alerts link to.
+  runbookUrl: ""
   # Labels that your Prometheus selects both resources by, such as {release: prometheus}.
   labels: {}
-  # A ConfigMap for Grafana's dashboard sidecar.
+  # A ConfigMap for Grafana's dashboard sidecar. The health tiles need the rules in `alerts`.
   dashboards: false
   dashboardLabels:
     grafana_dashboard: "1"

@@ -1,28 +1,23 @@
-//! Checks the bundled Prometheus rules and Grafana dashboards against a running cluster.
+//! Checks the bundled Prometheus rules and Grafana dashboards.
+//!
+//! The chaos scenario `alerts` evaluates them against a running cluster.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use roost_client::{SendOptions, Status};
-use roost_test_harness::backups::Backups;
-use roost_test_harness::recording_client::RecordingClient;
-use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
+use roost_test_harness::test_cluster::with_timeout;
 use serde_json::Value;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 
-use crate::{ANN, BOB, STEP_TIMEOUT};
+use crate::STEP_TIMEOUT;
 
 const RULES: &str = "dashboards/rules/roost.yaml";
 const RULE_TESTS: &str = "dashboards/rules/roost.test.yaml";
 const RUNBOOK: &str = "docs/operate/runbook.md";
 /// The dashboard that has one panel per runbook section.
 const RUNBOOK_DASHBOARD: &str = "dashboards/grafana/runbook.json";
-/// Number of messages to send so that the rate panels have data.
-const MESSAGES: usize = 50;
 
 fn project_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -81,10 +76,12 @@ fn every_alert_has_a_runbook_section() -> Result<()> {
     let documented_alerts: BTreeSet<&str> =
         names.filter(|name| name.starts_with("Roost")).collect();
     assert_eq!(alerts, documented_alerts);
-    for alert in &alerts {
-        let link = format!("runbook: {RUNBOOK}#{}\n", alert.to_lowercase());
+    for rule in rules.split("- alert: ").skip(1) {
+        let alert = rule.lines().next().unwrap_or_default();
+        let page = format!(r#"{{{{ or $externalLabels.roost_runbook "{RUNBOOK}" }}}}"#);
+        let link = format!("runbook_url: >-\n        {page}#{}\n", alert.to_lowercase());
         ensure!(
-            rules.contains(&link),
+            rule.contains(&link),
             "{alert} does not link to its section of the runbook"
         );
     }
@@ -173,7 +170,7 @@ async fn alert_rules_pass_promtool_tests() -> Result<()> {
     let mut test = Command::new("promtool");
     test.args(["test", "rules"]).arg(project_path(RULE_TESTS));
     test.kill_on_drop(true);
-    // The evaluation needs about 30 CPU-seconds, and shares the CPU with other tests.
+    // The evaluation needs about 15 CPU-seconds, and shares the CPU with other tests.
     let output = with_timeout(
         5 * STEP_TIMEOUT,
         "promtool to finish the rule tests",
@@ -194,205 +191,4 @@ async fn alert_rules_pass_promtool_tests() -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// Every panel has data, and every metric used in a rule exists. A real Prometheus scrapes three
-/// nodes under a light load that covers all panels, and evaluates every query.
-#[tokio::test]
-#[ignore = "run with `cargo xtask test smoke process`"]
-async fn every_query_returns_data() -> Result<()> {
-    let cluster =
-        TestCluster::start(Setup::nodes(3).toml("canary_interval_ms = 500").tls()).await?;
-    let prometheus = Prometheus::start(&cluster).await?;
-    generate_load(&cluster).await?;
-    Backups::create(&cluster)
-        .await?
-        .run(&["backup"], &[])
-        .await?
-        .expect(0)?;
-    let mut queries = vec![];
-    for (name, dashboard) in load_dashboards()? {
-        for panel in panels(&dashboard) {
-            let targets = panel["targets"].as_array().into_iter().flatten();
-            for query in targets.filter_map(|target| target["expr"].as_str()) {
-                queries.push((
-                    format!("{name}: {}", panel["title"]),
-                    prometheus.interpolate(query),
-                ));
-            }
-        }
-    }
-    ensure!(queries.len() > 40, "found only {} queries", queries.len());
-    queries.extend(
-        metric_names(&read_file(RULES)?)
-            .into_iter()
-            .map(|metric| (RULES.to_owned(), metric)),
-    );
-    for (source, query) in &queries {
-        let description = format!("a query in {source} to return data: {query}");
-        poll_until(STEP_TIMEOUT, &description, async || {
-            Ok((!prometheus.query(query).await?.is_empty()).then_some(()))
-        })
-        .await?;
-    }
-    for (name, dashboard) in load_dashboards()? {
-        if panels(&dashboard).any(|panel| panel["targets"].is_array()) {
-            let description = format!("plot.py to find data for every panel of {name}");
-            poll_until(STEP_TIMEOUT, &description, async || {
-                let warnings = prometheus.plot(&name).await?;
-                Ok(warnings.is_empty().then_some(()))
-            })
-            .await?;
-        }
-    }
-    cluster.finish().await
-}
-
-/// Returns the metric names in the rules' expressions. Includes recorded series, because Prometheus
-/// evaluates the rules.
-fn metric_names(rules: &str) -> BTreeSet<String> {
-    let expressions = rules.lines().filter(|line| {
-        let line = line.trim();
-        line.starts_with("expr:")
-            || line.starts_with("< on")
-            || line.starts_with("shard:")
-            || line.starts_with("100 *")
-    });
-    expressions
-        .flat_map(|line| line.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':')))
-        .filter(|word| word.contains("roost_") || word.starts_with("process_"))
-        .map(str::to_owned)
-        .collect()
-}
-
-/// Generates traffic: messages that are delivered and read, a rejected message, and a session that
-/// closes.
-async fn generate_load(cluster: &TestCluster) -> Result<()> {
-    let ann = cluster.add_device(ANN, "phone").await?;
-    let bob = cluster.add_device(BOB, "phone").await?;
-    let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann).watch())?;
-    let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
-    for number in 0..MESSAGES {
-        let pending = sender
-            .send(BOB, &format!("m-{number}"), "hello", None)
-            .await?;
-        let response = sender.wait_for_response(pending, STEP_TIMEOUT).await?;
-        let received = listener.receive(1, STEP_TIMEOUT).await?;
-        let last = received.last().context("no message arrived")?.cursor();
-        listener.ack(last, STEP_TIMEOUT).await?;
-        listener.mark_read(ANN, last, STEP_TIMEOUT).await?;
-        sender
-            .wait_for_status(&response, Status::Read, STEP_TIMEOUT)
-            .await?;
-    }
-    let rejection = sender
-        .client()
-        .send("nobody", "hello", SendOptions::default())
-        .await?
-        .await?;
-    ensure!(
-        !rejection.is_accepted(),
-        "a message to an unknown account was accepted"
-    );
-    sender.close().await;
-    listener.close().await;
-    Ok(())
-}
-
-struct Prometheus {
-    url: String,
-    instance: String,
-    _process: Child,
-}
-
-impl Prometheus {
-    async fn start(cluster: &TestCluster) -> Result<Self> {
-        let directory = cluster.directory().join("prometheus");
-        fs::create_dir(&directory)?;
-        let targets: Vec<String> = cluster
-            .local
-            .nodes()
-            .iter()
-            .map(|node| node.http_address().to_string())
-            .collect();
-        let config = serde_json::json!({
-            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-            "rule_files": [project_path(RULES)],
-            "scrape_configs": [{"job_name": "roost", "static_configs": [{"targets": targets}]}],
-        });
-        // JSON is valid YAML.
-        let file = directory.join("prometheus.yaml");
-        fs::write(&file, config.to_string())?;
-        let address = format!("127.0.0.1:{}", roost_dev_cluster::free_base_port(1)? + 1);
-        let process = Command::new("prometheus")
-            .arg(format!("--config.file={}", file.display()))
-            .arg(format!(
-                "--storage.tsdb.path={}",
-                directory.join("data").display()
-            ))
-            .arg(format!("--web.listen-address={address}"))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(fs::File::create(directory.join("log"))?)
-            .kill_on_drop(true)
-            .spawn()
-            .context("failed to start prometheus")?;
-        Ok(Self {
-            url: format!("http://{address}"),
-            instance: targets
-                .into_iter()
-                .next()
-                .context("the cluster has no nodes")?,
-            _process: process,
-        })
-    }
-
-    /// Renders a dashboard with `plot.py`, and returns its warnings about empty panels.
-    async fn plot(&self, dashboard: &str) -> Result<String> {
-        let mut command = Command::new(project_path("dashboards/plot.py"));
-        command
-            .args(["--prometheus", &self.url, "--instance", &self.instance])
-            .args(["--minutes", "1", "--out", "/dev/null"])
-            .arg(project_path(&format!(
-                "dashboards/grafana/{dashboard}.json"
-            )))
-            .kill_on_drop(true);
-        let output = with_timeout(STEP_TIMEOUT, "plot.py", command.output()).await??;
-        let stderr = String::from_utf8(output.stderr)?;
-        ensure!(output.status.success(), "{dashboard}: {stderr}");
-        Ok(stderr)
-    }
-
-    /// Substitutes values for the Grafana variables in a panel's query.
-    fn interpolate(&self, query: &str) -> String {
-        [
-            ("$__rate_interval", "20s"),
-            ("$__range", "1m"),
-            ("$job", "roost"),
-            ("$shard", ".*"),
-            ("$instance", self.instance.as_str()),
-        ]
-        .iter()
-        .fold(query.to_owned(), |query, (variable, value)| {
-            query.replace(variable, value)
-        })
-    }
-
-    /// Returns the series that a query matches, one per line. The result is empty while Prometheus
-    /// is starting.
-    async fn query(&self, query: &str) -> Result<String> {
-        let mut command = Command::new("promtool");
-        command
-            .args(["query", "instant", &self.url, query])
-            .kill_on_drop(true);
-        let response = with_timeout(
-            Duration::from_secs(10),
-            "a response from Prometheus",
-            command.output(),
-        )
-        .await??;
-        let error = String::from_utf8_lossy(&response.stderr);
-        ensure!(!error.contains("parse error"), "{query}: {error}");
-        Ok(String::from_utf8_lossy(&response.stdout).trim().to_owned())
-    }
 }

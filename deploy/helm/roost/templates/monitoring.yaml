@@ -14,6 +14,9 @@ spec:
     relabelings:
     - sourceLabels: [__meta_kubernetes_pod_name]
       targetLabel: instance
+    # Lets the alerts recognize the job even if Prometheus has never scraped a running node.
+    - targetLabel: roost_target
+      replacement: node
 {{- end }}
 {{- if .Values.monitoring.alerts }}
 ---
@@ -21,7 +24,9 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 {{ include "roost.metadata" (list . "") }}
     {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
-spec: {{- .Files.Get "rules.yaml" | nindent 2 }}
+{{- $path := "docs/operate/runbook.md" }}
+{{- $url := .Values.monitoring.runbookUrl | default $path }}
+spec: {{- .Files.Get "rules.yaml" | replace (quote $path) (quote $url) | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboards }}
 ---

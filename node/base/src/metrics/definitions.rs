@@ -405,6 +405,8 @@ metrics! {
         "Problems behind this node's verdict, by code. The runbook lists the codes."
 
     // Node-wide metrics.
+    Gauge BUILD_INFO = "roost_build_info", Count, by "version";
+        "Always 1. The label is the version of the node's binary."
     Gauge CERTIFICATE_EXPIRY = "roost_node_certificate_expiry_timestamp_seconds", Seconds;
         "Expiry time of the TLS certificate for client connections, in seconds since the Unix \
          epoch. Absent if the node does not have a certificate."

@@ -87,11 +87,14 @@ fn names_follow_convention() {
         );
         let parts: Vec<&str> = rest.unwrap_or(name).split('_').collect();
         assert_eq!(parts[0], "roost", "{name}");
-        assert!(MODULES.contains(&parts[1]), "{name}: unknown module");
-        assert!(
-            parts.len() > 2 && UNITS.contains(&parts[parts.len() - 1]),
-            "{name}: unknown unit"
-        );
+        // Prometheus has its own convention for this metric.
+        if *name != BUILD_INFO.name() {
+            assert!(MODULES.contains(&parts[1]), "{name}: unknown module");
+            assert!(
+                parts.len() > 2 && UNITS.contains(&parts[parts.len() - 1]),
+                "{name}: unknown unit"
+            );
+        }
         assert!(help.len() > 20 && help.ends_with('.'), "{name}: {help}");
         assert_eq!(
             !buckets.is_empty(),

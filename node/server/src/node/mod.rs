@@ -88,14 +88,14 @@ pub enum ExitReason {
 /// unsupported format or is corrupt.
 pub async fn run(
     config: Config,
-    version: &str,
+    version: &'static str,
     load_config: ConfigLoader,
 ) -> anyhow::Result<ExitReason> {
     // The node's files contain messages, so they must be private even in a world-readable
     // directory.
     umask(Mode::from_raw_mode(0o077));
     let hangups = signal(SignalKind::hangup()).context("failed to install a signal handler")?;
-    let (metrics, filter) = configure(&config)?;
+    let (metrics, filter) = configure(&config, version)?;
     let fd_budget = FdBudget::allocate(config.session.sessions_max);
     let ports = Ports::bind(&config, &fd_budget)?;
     let drain_delay = Duration::from_millis(config.drain_after_ms);
@@ -234,10 +234,14 @@ async fn drain(context: &NodeContext, node: Option<Core>, listeners: Listeners) 
 }
 
 /// Initializes logging and metrics, and warns about unsafe settings.
-fn configure(config: &Config) -> anyhow::Result<(Exposition, logging::Filter)> {
+fn configure(
+    config: &Config,
+    version: &'static str,
+) -> anyhow::Result<(Exposition, logging::Filter)> {
     check_cpu_features()?;
     let filter = logging::init(&config.log)?;
     let metrics = metrics::install()?;
+    metrics::BUILD_INFO.of(version).set(1.0);
     metrics::export_limits(config);
     if let Some(address) = config.plaintext_listener() {
         tracing::warn!(
