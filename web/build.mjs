@@ -1,5 +1,7 @@
-// Builds the SDK and the web app. Run `node web/build.mjs OUTPUT-DIRECTORY` in the repository root.
-// Nodes serve both, so clients get the SDK version that matches the cluster: `client.js` and
+// Builds the SDK, the web app and the operator console. Run `node web/build.mjs OUTPUT-DIRECTORY`
+// in the repository root.
+//
+// Nodes serve the SDK, so clients get the version that matches the cluster: `client.js` and
 // `roost-chat.js` for pages, and `roost-sdk-js-VERSION.tgz` for npm.
 import { execFileSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
@@ -7,6 +9,7 @@ import { cpSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } f
 import { join, resolve } from 'node:path'
 import { brotliCompressSync, gzipSync } from 'node:zlib'
 import { build } from 'esbuild'
+import { buildConsole } from './build_console.mjs'
 import { buildElement } from './build_element.mjs'
 
 const SDK = 'clients/typescript'
@@ -21,7 +24,7 @@ const env = { ...process.env, PATH: `${binDirectory}:${process.env.PATH}` }
 const run = (command, args, cwd = '.') =>
   execFileSync(join(binDirectory, command), args, { cwd, env, stdio: 'inherit' })
 
-run('buf', ['generate'], SDK)
+for (const project of [SDK, 'web']) run('buf', ['generate'], project)
 for (const project of [`${SDK}/src/core`, SDK, 'web']) run('tsc', ['-p', project])
 
 rmSync(outdir, { recursive: true, force: true })
@@ -110,6 +113,7 @@ for (const file of readdirSync(outdir).filter((file) => !file.endsWith('.tgz')))
     if (precached.includes(file) || file === 'worker.js') firstLoadBytes[extension] += bytes.length
   }
 }
+await buildConsole(join(outdir, 'operator-console'), moduleOptions)
 const [brotliKb, gzipKb] = Object.values(firstLoadBytes).map((bytes) => Math.round(bytes / 1000))
 console.log(`${outdir}: ${brotliKb} KB compressed on first load (${gzipKb} KB without Brotli)`)
 // The app requires HTTPS, over which all supported browsers accept Brotli.

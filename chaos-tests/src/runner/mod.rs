@@ -375,9 +375,6 @@ async fn run_workloads(
         totals.accepted, totals.received
     ));
     drain(ctx, &servers, participants).await?;
-    Observers::running(ctx, &[])?
-        .wait_until_healthy(&[])
-        .await?;
     Ok(files)
 }
 

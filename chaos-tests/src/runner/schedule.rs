@@ -47,12 +47,13 @@ pub(super) async fn run_faults(
             run_fault(options, ctx, workload, *spec)
                 .await
                 .with_context(|| spec.name)?;
-            wait_for_fault_free_progress(workload).await?;
-            // Refusals are reported for ten more seconds. A short run waits for that only once.
+            // Refusals are reported for ten more seconds. Of the short runs, only the one with
+            // alerts waits for that.
             let ignored = (options.hold < DETECTION_TIME).then_some("requests_refused");
             let observers = Observers::running(ctx, &[])?;
-            let result = observers.wait_until_healthy(ignored.as_slice()).await;
-            result.with_context(|| spec.name)?;
+            let is_healthy = observers.wait_until_healthy(ignored.as_slice());
+            let result = tokio::try_join!(wait_for_fault_free_progress(workload), is_healthy);
+            result.context(spec.name)?;
             if let Some(monitoring) = &ctx.monitoring {
                 monitoring.check_healthy().await.context(spec.name)?;
             }

@@ -43,6 +43,7 @@ pub enum Action {
     RemoveWebhook,
     ExportAccount,
     ListAccounts,
+    ViewAccount,
     SetNodeState,
     RecoverShard,
     PauseMoves,

@@ -156,9 +156,18 @@ impl AdminArgs {
         self.admin_token.with_file_name(SECRET_FILE)
     }
 
-    /// Returns an admin client for the servers in `--server`, in `ROOST_ADMIN_SERVER`, or in the
-    /// server list next to the token file.
+    /// Returns an admin client for [`servers_and_token`](Self::servers_and_token).
     pub(crate) fn admin(&self, server: &ServerArgs) -> Result<Admin, Failure> {
+        let (servers, token) = self.servers_and_token(server)?;
+        Ok(Admin::new(servers, &token)?)
+    }
+
+    /// Returns the servers in `--server`, in `ROOST_ADMIN_SERVER`, or in the server list next to
+    /// the token file, and the token.
+    pub(crate) fn servers_and_token(
+        &self,
+        server: &ServerArgs,
+    ) -> Result<(Vec<String>, String), Failure> {
         let file = &self.admin_token;
         let token = fs::read_to_string(file).map_err(|error| {
             Failure::new(
@@ -181,10 +190,10 @@ impl AdminArgs {
         let servers = servers.as_deref().unwrap_or(ADMIN_SERVER);
         let servers = servers.split([',', '\n']).map(str::trim);
         let servers = servers.filter(|server| !server.is_empty());
-        Ok(Admin::new(
+        Ok((
             servers.map(str::to_owned).collect(),
-            token.trim(),
-        )?)
+            token.trim().to_owned(),
+        ))
     }
 }
 

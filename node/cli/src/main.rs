@@ -25,7 +25,7 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
 
 use crate::admin::{
-    account, backup, bucket_cleanup, node_admin, shard, status, token, top, upgrade,
+    account, backup, bucket_cleanup, console, node_admin, shard, status, token, top, upgrade,
 };
 use crate::dev::demo;
 use crate::exit_code::{Exit, Failure};
@@ -103,6 +103,8 @@ enum Command {
     Status(status::Args),
     /// Monitor the running cluster (requires the admin token).
     Top(top::Args),
+    /// Print the link to the operator console. The link contains the admin token.
+    Console(console::Args),
     /// Show the status of an upgrade, or finish it (requires the admin token).
     Upgrade(upgrade::Args),
     /// Write an encrypted backup of the running cluster to a repository (requires the admin token),
@@ -132,7 +134,7 @@ impl Command {
         match self {
             Self::Account(_) | Self::Shard(_) | Self::Status(_) | Self::Top(_) => true,
             Self::Upgrade(_) | Self::Backup(_) | Self::Bucket(_) | Self::AdminToken(_) => true,
-            Self::LostFiles(_) => true,
+            Self::LostFiles(_) | Self::Console(_) => true,
             Self::Node(args) => args.action.is_some(),
             _ => false,
         }
@@ -207,6 +209,7 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
             Command::Shard(args) => shard::run(args, &server).await,
             Command::Status(args) => status::run(args, &server).await,
             Command::Top(args) => top::run(args, &server).await,
+            Command::Console(args) => console::run(args, &server).await,
             Command::Upgrade(args) => upgrade::run(args, &server).await,
             Command::Backup(args) => backup::run(args, &server).await,
             Command::Restore(args) => backup::restore(args).await,

@@ -4,7 +4,7 @@
 //! through all crates.
 
 pub mod backup;
-mod canary;
+pub mod canary;
 pub mod edge;
 #[cfg(test)]
 mod golden_logs;

@@ -25,9 +25,12 @@ use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const PROTOCOL: &str = include_str!("../../../proto/internal/roost/admin/v1/admin.proto");
 
-/// The calls that are never interrupted. The last two need a bucket, and the others only read.
-const EXEMPT_CALLS: [&str; 6] = [
+/// The calls that are never interrupted. No command makes the first, the last two need a bucket,
+/// and the others only read.
+const EXEMPT_CALLS: [&str; 8] = [
+    "SignOutAccount",
     "ExportAccount",
+    "GetAccount",
     "ListAccounts",
     "Status",
     "ReadBackup",

@@ -167,6 +167,54 @@ async fn development_cluster_shows_the_pin() -> Result<()> {
     crate::dev_cluster::wait_for_nodes_to_exit(base_port).await
 }
 
+/// The console reports a node that was killed from its page, and no message is lost. Its actions
+/// are audited, and other sites can neither read nor drive it.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn console_reports_a_killed_node() -> Result<()> {
+    let modules = javascript_modules().await?;
+    let directory = tempfile::tempdir()?;
+    let base_port = roost_dev_cluster::free_base_port(3)?;
+    let web = format!("--web={}", web_app_dir()?.display());
+    let (cluster, mut banner) =
+        crate::dev_cluster::start_with_output(directory.path(), base_port, &[&web]).await?;
+    let read_link = async {
+        while let Some(line) = banner.next_line().await? {
+            if let Some(link) = line.strip_prefix("The console is at ") {
+                return Ok(link.to_owned());
+            }
+        }
+        bail!("`roost dev` did not print the console's link")
+    };
+    let dev_link = with_timeout(STEP_TIMEOUT, "the console's link", read_link).await??;
+    let mut print_link = Command::new(roost_test_harness::test_cluster::binary()?);
+    let print_link = print_link.args(["console", "--admin-token"]);
+    let output = print_link.arg(directory.path().join("admin.token"));
+    let node_link = String::from_utf8(output.output().await?.stdout)?;
+    let status = Command::new("node")
+        .current_dir(project_root())
+        .env("ROOST_MODULES", modules)
+        .args(["tests/browser/console.mjs", &dev_link, node_link.trim()])
+        .arg(format!("http://127.0.0.1:{}", base_port + 301))
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .status();
+    let status = with_timeout(3 * STEP_TIMEOUT, "the browser script to finish", status).await??;
+    ensure!(status.success(), "{status}");
+    let audit_log = fs::read_to_string(directory.path().join("node-1/admin.log"))?;
+    for expected in [
+        "node-2 NODE_STATE_DRAINED",
+        "node-2 NODE_STATE_SERVING",
+        "view-account",
+        "suspend",
+        "remove-all-devices",
+    ] {
+        ensure!(audit_log.contains(expected), "{expected}: {audit_log}");
+    }
+    drop(cluster);
+    crate::dev_cluster::wait_for_nodes_to_exit(base_port).await
+}
+
 /// Each example client that `cargo xtask sdk` has built chats with the web app.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test slow`"]

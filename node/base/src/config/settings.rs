@@ -164,8 +164,8 @@ section! {
         peer: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7500));
         /// Address for health checks and metrics.
         http: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7600));
-        /// Address for the admin API (gRPC). Must be a loopback address, because its connections
-        /// are not encrypted.
+        /// Address for the admin API (gRPC) and the console. Must be a loopback address, because
+        /// its connections are not encrypted.
         admin: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7650));
     }
 }

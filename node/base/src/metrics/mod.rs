@@ -19,7 +19,7 @@ use std::time::Duration;
 use ::metrics::{KeyName, Recorder, with_recorder};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use metrics_process::Collector;
-use roost_proto::admin::Load;
+use roost_proto::admin::{LatencyBucket, Load};
 
 pub use self::definitions::*;
 use self::kind::METADATA;
@@ -65,6 +65,7 @@ impl Exposition {
             |histogram: &Histogram| sum(&format!("{}_count", histogram.name())) as u64;
         Load {
             accepted: sample_count(&ACCEPT_LATENCY),
+            accept_latency: latency_buckets(&text, &ACCEPT_LATENCY),
             delivered: sample_count(&DELIVERY_LATENCY),
             rejected: sum(REJECTED_SENDS.name()) as u64,
             syncs: sample_count(&SYNC_LATENCY),
@@ -113,6 +114,19 @@ pub fn export_limits(config: &Config) {
         storage: disk_reserve_percent memory_bytes;
         sms: per_day_max;
     }
+}
+
+/// Reads the finite buckets of an unlabeled histogram from the rendered metrics.
+fn latency_buckets(text: &str, histogram: &Histogram) -> Vec<LatencyBucket> {
+    let prefix = format!("{}_bucket{{le=\"", histogram.name());
+    let buckets = text.lines().filter_map(|line| {
+        let (bound, count) = line.strip_prefix(&prefix)?.split_once("\"} ")?;
+        Some(LatencyBucket {
+            seconds_max: bound.parse().ok().filter(|bound| f64::is_finite(*bound))?,
+            count: count.parse().ok()?,
+        })
+    });
+    buckets.collect()
 }
 
 fn builder() -> Result<PrometheusBuilder, BuildError> {

@@ -6,7 +6,7 @@ use crate::ids::ShardId;
 
 const MODULES: &[&str] = &[
     "session", "accounts", "shard", "replica", "raft", "storage", "router", "peer", "sms", "push",
-    "canary", "node", "config", "media", "webhook",
+    "canary", "node", "config", "media", "webhook", "cluster",
 ];
 
 /// Allowed unit suffixes of a metric name, before any `_total`.
@@ -63,6 +63,8 @@ const UNITS: &[&str] = &[
     "relays",
     "resignations",
     "role",
+    "verdict",
+    "problems",
 ];
 
 /// Every metric has a unique name that follows the convention, and a description.
@@ -155,6 +157,10 @@ fn renders_recorded_values() {
     ] {
         assert!(text.contains(line), "{line} is missing from:\n{text}");
     }
+    let buckets = latency_buckets(&text, &ACCEPT_LATENCY).into_iter();
+    let buckets: Vec<_> = buckets.map(|it| (it.seconds_max, it.count)).collect();
+    assert_eq!(buckets[2..4], [(0.002, 0), (0.005, 1)]);
+    assert_eq!(buckets.last(), Some(&(10.0, 1)));
     assert!(
         text.contains("# HELP roost_shard_queue_entries Entries in all queues"),
         "{text}"

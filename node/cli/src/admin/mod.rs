@@ -3,6 +3,7 @@
 pub(crate) mod account;
 pub(crate) mod backup;
 pub(crate) mod bucket_cleanup;
+pub(crate) mod console;
 pub(crate) mod node_admin;
 pub(crate) mod service_account;
 pub(crate) mod shard;

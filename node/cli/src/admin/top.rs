@@ -77,7 +77,7 @@ pub(crate) fn render(
     let rates: Vec<Rates> = current
         .nodes
         .iter()
-        .map(|node| Rates::between(node_load(previous, &node.id), node.load, elapsed))
+        .map(|node| Rates::between(node_load(previous, &node.id), node.load.clone(), elapsed))
         .collect();
     let sum = |rate: fn(&Rates) -> f64| rates.iter().map(rate).sum::<f64>();
     let ready_count = current.nodes.iter().filter(|node| node.ready).count();
@@ -146,7 +146,7 @@ fn fit_to_width(view: &str, width: usize) -> String {
 }
 
 fn node_load(status: &StatusResponse, id: &str) -> Option<Load> {
-    status.nodes.iter().find(|node| node.id == id)?.load
+    status.nodes.iter().find(|node| node.id == id)?.load.clone()
 }
 
 /// A node's per-second rates between two snapshots.
@@ -182,7 +182,7 @@ impl Rates {
 fn format_node_row(status: &StatusResponse, node: &Node, rates: &Rates) -> String {
     let led_shards = status.shards.iter().filter(|shard| shard.leader == node.id);
     let name: String = node.name.chars().take(20).collect();
-    let Some(load) = node.load else {
+    let Some(load) = &node.load else {
         return format!("{name:20} {:>5}   not responding\n", "NO");
     };
     format!(

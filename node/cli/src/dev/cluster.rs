@@ -1,6 +1,7 @@
 //! `roost dev`: runs a cluster of real node processes on this host until Ctrl-C. The nodes run this
 //! same executable.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -10,12 +11,16 @@ use std::time::Duration;
 
 use roost_base::config::{Token, Web};
 use roost_base::stderr;
+use roost_client::Trust;
 use roost_cluster::tls::self_signed::SelfSigned;
 use roost_dev_cluster::{Cluster, Config, SinkEvent, SmsSink};
+use roost_server::edge::admin_port;
 use roost_server::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
+use tokio::sync::mpsc;
 
+use super::console::{Console, NodeRequest};
 use crate::exit_code::{Exit, Failure};
 use crate::signals::ShutdownSignal;
 
@@ -55,7 +60,8 @@ pub(crate) struct Args {
     #[arg(long)]
     fresh: bool,
     /// Node k listens for clients on PORT+k, peers on PORT+100+k, health and metrics on PORT+200+k,
-    /// admin requests on PORT+250+k, browsers on PORT+300+k, and XMPP on PORT+400+k.
+    /// admin requests on PORT+250+k, browsers on PORT+300+k, and XMPP on PORT+400+k. The
+    /// console is on PORT+351, or on any free port if that is taken.
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_BASE_PORT)]
     base_port: u16,
     /// Restart nodes that exit.
@@ -144,16 +150,29 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
             admin_servers.as_bytes(),
             0o644,
         )?;
-        print_banner(&args, &manifest, &cluster)
+        let trust = match args.tls {
+            true => Trust::File(dir.join(CERTIFICATE_FILE)),
+            false => Trust::System,
+        };
+        let web = Web {
+            static_dir: args.web.clone().unwrap_or_default(),
+            ..Web::default()
+        };
+        let console = Console::bind(args.base_port, &cluster, dir.join(TOKEN_FILE), trust)?;
+        let link = admin_port::console_link(console.address()?, &cluster.admin_token()?);
+        let link = admin_port::console_files(&web).map(|_| link);
+        print_banner(&args, &manifest, &cluster, link)
             .map_err(file_error(Path::new("standard output")))?;
         let tokens: Vec<PathBuf> = cluster
             .nodes()
             .iter()
             .map(|node| node.admin_token_file())
             .collect();
+        let (request_sender, requests) = mpsc::channel(1);
         tokio::select! {
             sync_result = sync_admin_token(&tokens, dir) => sync_result?,
-            supervise_result = supervise(&args, &mut cluster, &mut stop) => supervise_result?,
+            result = supervise(&args, &mut cluster, requests, &mut stop) => result?,
+            () = console.serve(&web, request_sender) => {}
             () = print_notifications(sms_sink) => {}
         }
     }
@@ -219,19 +238,26 @@ async fn print_notifications(mut sms_sink: SmsSink) {
     }
 }
 
-/// Supervises the nodes until a stop signal arrives or all nodes have exited.
+/// Supervises the nodes until a stop signal arrives or all nodes have exited. A node that the
+/// console has killed does not count as exited, and stays down until the console starts it.
 async fn supervise(
     args: &Args,
     cluster: &mut Cluster,
+    mut requests: mpsc::Receiver<NodeRequest>,
     stop: &mut ShutdownSignal,
 ) -> Result<(), Failure> {
     // Count exits instead of polling the processes, so that every exit is reported even if several
     // nodes die at once.
-    let mut remaining_nodes = cluster.nodes().len();
-    while remaining_nodes > 0 {
+    let mut exited_nodes = BTreeSet::new();
+    while exited_nodes.len() < cluster.nodes().len() {
         let (node_number, status) = tokio::select! {
             () = stop.wait() => return Ok(()),
             exit = cluster.next_exit() => exit?,
+            Some(request) = requests.recv() => {
+                request.execute(cluster).await;
+                exited_nodes.retain(|number| !cluster.node_mut(*number).is_running());
+                continue;
+            }
         };
         report_exit(args, cluster, node_number, status);
         if args.respawn {
@@ -240,7 +266,7 @@ async fn supervise(
                 () = respawn(cluster, node_number) => {}
             }
         } else {
-            remaining_nodes -= 1;
+            exited_nodes.insert(node_number);
         }
     }
     Err(Failure::internal(
@@ -274,7 +300,12 @@ fn report_exit(args: &Args, cluster: &Cluster, node_number: u16, status: ExitSta
     ));
 }
 
-fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Result<()> {
+fn print_banner(
+    args: &Args,
+    manifest: &Manifest,
+    cluster: &Cluster,
+    console_link: Option<String>,
+) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match manifest.nodes {
         1 => writeln!(out, "1 node is ready.")?,
@@ -319,6 +350,13 @@ fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Resu
             "\nThe web app is at {web_urls}.\n\
              Sign up with a different number at each address, such as +4915100000001 and \
              +4915100000002.\nThe page shows the PIN, so never expose this cluster to other hosts."
+        )?;
+    }
+    if let Some(link) = console_link {
+        writeln!(
+            out,
+            "\nThe console is at {link}\n\
+             Start its sample traffic, kill a node, and watch the leaders move."
         )?;
     }
     writeln!(

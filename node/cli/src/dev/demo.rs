@@ -25,6 +25,7 @@ use crate::signals::ShutdownSignal;
 
 const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";
+pub(super) const DEVICE: &str = "phone";
 const NODES: u16 = 3;
 const SHARDS: u32 = 16;
 const MESSAGES: usize = 1_000;
@@ -177,13 +178,13 @@ fn body(number: usize) -> String {
     format!("message {number} of {MESSAGES}")
 }
 
-async fn add_account(admin: &Admin, user: &str) -> Result<Credentials> {
+pub(super) async fn add_account(admin: &Admin, user: &str) -> Result<Credentials> {
     let key = Credentials::generate_key();
-    let response = admin.add_device(user, "phone", key.clone()).await?;
+    let response = admin.add_device(user, DEVICE, key.clone()).await?;
     Ok(Credentials {
         user: user.to_owned(),
         device: response.device,
-        device_name: "phone".to_owned(),
+        device_name: DEVICE.to_owned(),
         key,
     })
 }

@@ -1,4 +1,6 @@
 //! Commands that run a cluster on this host, to try Roost or to develop against it.
 
 pub(crate) mod cluster;
+mod console;
 pub(crate) mod demo;
+mod sample_traffic;

@@ -489,7 +489,7 @@ fn replay_command(
         Action::SetWebhook => return Some((Some(remove_webhook()), Verdict::WebhookRemoved)),
         // These are read-only.
         Action::ExportAccount | Action::ListAccounts | Action::Backup | Action::Rejected
-        | Action::ListLostFiles
+        | Action::ListLostFiles | Action::ViewAccount
         // A backup has its own copy of the file.
         | Action::RecoverFile
         // A restored cluster has new nodes and a new admin token, and raises its feature level

@@ -1,4 +1,5 @@
-//! Tracks the canary's in-flight messages for one shard, and detects which of them are lost.
+//! Tracks the in-flight messages of one conversation, and detects which of them are lost. The
+//! canary and the sample traffic of `roost dev` use it.
 
 use std::collections::VecDeque;
 
@@ -11,7 +12,7 @@ const IN_FLIGHT_MAX: usize = 64;
 
 /// The in-flight messages of one conversation, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct InFlightTracker {
+pub struct InFlightTracker {
     messages: VecDeque<InFlightMessage>,
 }
 
@@ -33,15 +34,16 @@ enum MessageState {
 
 /// The result of recording a message's arrival.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Arrival {
-    pub(super) sent_at: Instant,
+pub struct Arrival {
+    /// Time at which the message was sent.
+    pub sent_at: Instant,
     /// Number of earlier accepted messages that have not arrived and are therefore lost.
-    pub(super) lost: u64,
+    pub lost: u64,
 }
 
 impl InFlightTracker {
     /// Records a new message and returns its id, or returns `None` if too many are in flight.
-    pub(super) fn record_send(&mut self, now: Instant) -> Option<String> {
+    pub fn record_send(&mut self, now: Instant) -> Option<String> {
         let id = (self.messages.len() < IN_FLIGHT_MAX).then(|| Uuid::new_v4().to_string())?;
         self.messages.push_back(InFlightMessage {
             id: id.clone(),
@@ -52,7 +54,7 @@ impl InFlightTracker {
     }
 
     /// Records the final response to a message. Returns 1 if the message is lost, and 0 otherwise.
-    pub(super) fn record_response(&mut self, id: &str, accepted: bool) -> u64 {
+    pub fn record_response(&mut self, id: &str, accepted: bool) -> u64 {
         let Some(index) = self.messages.iter().position(|message| message.id == id) else {
             return 0;
         };
@@ -67,7 +69,7 @@ impl InFlightTracker {
 
     /// Records an arrival. Returns `None` for a duplicate or for a message from a previous run of
     /// the node.
-    pub(super) fn record_arrival(&mut self, id: &str) -> Option<Arrival> {
+    pub fn record_arrival(&mut self, id: &str) -> Option<Arrival> {
         let index = self.messages.iter().position(|message| message.id == id)?;
         let sent_at = self.messages[index].sent_at;
         let mut lost = 0;
@@ -88,7 +90,7 @@ impl InFlightTracker {
     }
 
     /// Returns the send time of the oldest message that may still arrive.
-    pub(super) fn oldest_sent_at(&self) -> Option<Instant> {
+    pub fn oldest_sent_at(&self) -> Option<Instant> {
         let mut messages = self.messages.iter();
         let oldest = messages.find(|message| message.state != MessageState::Overtaken)?;
         Some(oldest.sent_at)

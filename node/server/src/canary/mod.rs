@@ -6,7 +6,7 @@
 //! conversation arrive in order and without gaps, so an accepted message counts as lost when a
 //! later one arrives first ([`in_flight`]). Loss detection does not rely on a timeout.
 
-mod in_flight;
+pub mod in_flight;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -2,6 +2,7 @@
 
 pub mod accounts;
 pub mod admin;
+pub mod admin_port;
 pub(crate) mod client_port;
 pub mod grpc_session;
 pub mod health_and_metrics;

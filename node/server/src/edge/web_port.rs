@@ -46,7 +46,7 @@ use tower_http::services::ServeDir;
 
 use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use super::http_auth_and_errors::HttpError;
-use super::{http_api, http_auth_and_errors, media, public_url, websocket};
+use super::{admin_port, http_api, http_auth_and_errors, media, public_url, websocket};
 
 /// The base content security policy: pages may load only what this node serves.
 const BASE_CSP: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; \
@@ -224,7 +224,12 @@ fn routes(auditor: Auditor, web: WebState) -> Router {
         .route(SESSION_PATH, get(open_session))
         .route(XMPP_PATH, get(open_xmpp))
         .route("/.well-known/host-meta", get(host_meta))
-        .route("/.well-known/host-meta.json", get(host_meta_json));
+        .route("/.well-known/host-meta.json", get(host_meta_json))
+        // The console's files are not secret, but only the admin port has a use for them.
+        .nest_service(
+            &format!("/{}", admin_port::CONSOLE_DIR),
+            get(StatusCode::NOT_FOUND),
+        );
     let routes = match services.context.config.web.directory() {
         Some(files) => {
             let files = ServeDir::new(files).precompressed_br().precompressed_gzip();

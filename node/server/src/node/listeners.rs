@@ -34,10 +34,8 @@ use super::core::Core;
 use super::fd_budget::FdBudget;
 use crate::edge::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use crate::edge::admin::AdminService;
-use crate::edge::{client_port, grpc_session, health_and_metrics, media, web_port};
-
-/// Maximum size of an admin request. These requests contain only a few names.
-const REQUEST_BYTES_MAX: usize = 16 * 1024;
+use crate::edge::admin_port::REQUEST_BYTES_MAX;
+use crate::edge::{admin_port, client_port, grpc_session, health_and_metrics, media, web_port};
 
 /// Maximum request size for the standard gRPC services (health and reflection), whose requests
 /// contain a single name. A connection may have many such calls open.
@@ -175,7 +173,9 @@ impl Listeners {
             stopped.run_until_cancelled(watch_future).await;
         });
         let auditor = Auditor::start(Arc::clone(&service_handle));
-        let admin_routes = admin_routes(&service_handle, auditor.clone(), health_service.clone());
+        let admin = AdminService::new(Arc::clone(&service_handle), auditor.clone());
+        let admin = AdminServer::new(admin).max_decoding_message_size(REQUEST_BYTES_MAX);
+        let admin_routes = admin_routes(admin.clone(), health_service.clone());
         let routes = client_routes(&service_handle, health_service);
         let http2 = |routes, tls| {
             client_port::server(routes, &context.config.session, tls, shutdown.clone())
@@ -212,8 +212,14 @@ impl Listeners {
             stopping,
         ));
 
-        let admin = client_port::serve(ports.admin, http2(admin_routes, None), shutdown.clone());
-        tasks.spawn(admin);
+        let console = admin_port::console(&context.config.web, admin_port::grpc_web(admin));
+        let grpc = Some(http2(admin_routes, None));
+        tasks.spawn(admin_port::serve(
+            ports.admin,
+            console,
+            grpc,
+            shutdown.clone(),
+        ));
 
         ports
             .http
@@ -254,13 +260,7 @@ fn client_routes(services: &Arc<ServiceHandle>, health: HealthServer<impl Health
     with_standard_services(routes.add_service(accounts), &names, health)
 }
 
-fn admin_routes(
-    services: &Arc<ServiceHandle>,
-    auditor: Auditor,
-    health: HealthServer<impl Health>,
-) -> Routes {
-    let admin = AdminServer::new(AdminService::new(Arc::clone(services), auditor))
-        .max_decoding_message_size(REQUEST_BYTES_MAX);
+fn admin_routes(admin: AdminServer<AdminService>, health: HealthServer<impl Health>) -> Routes {
     let names = [AdminServer::<AdminService>::NAME];
     with_standard_services(Routes::new(admin), &names, health)
 }

@@ -1,11 +1,13 @@
-//! Lists all accounts, and exports a single account.
+//! Lists all accounts, and reads or exports a single account.
 
 use roost_base::audit_log;
 use roost_base::ids::{ShardId, UserId};
 use roost_cluster::router::{Router, client_errors};
 use roost_messaging::accounts::Accounts;
+use roost_messaging::audit::Auditor;
 use roost_proto::admin::{Account, Device, ExportedRow};
 use roost_proto::peer::{ListUsers, UserSummary, shard_request, shard_response};
+use roost_proto::v1::{Code, Cursor, Error};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -34,7 +36,7 @@ pub(super) async fn list_shard(
             router.replicas.learn_shard_count(page.shards);
             let reason = "a shard split during the listing, so it is incomplete; list again";
             return Err(to_status(&client_errors::retryable(
-                roost_proto::v1::Code::Unavailable,
+                Code::Unavailable,
                 reason,
                 0,
             )));
@@ -49,6 +51,34 @@ pub(super) async fn list_shard(
         }
         after = page.last_scanned_user;
     }
+}
+
+/// Returns one account, or `NOT_FOUND`.
+pub(super) async fn get(
+    router: &Router,
+    auditor: &Auditor,
+    user: &UserId,
+) -> Result<Account, Error> {
+    let account = auditor.account(user).await?;
+    if !account.exists {
+        return Err(client_errors::permanent(Code::NotFound, "no such account"));
+    }
+    let devices = account.devices.into_iter().map(|device| Device {
+        device: device.device,
+        name: device.name,
+        cursor: Some(Cursor {
+            incarnation: account.incarnation,
+            seq: device.cursor_seq,
+        }),
+    });
+    Ok(Account {
+        user: user.to_string(),
+        audit_id: audit_log::audit_id(&router.placement().secret, user.as_str()),
+        devices: devices.collect(),
+        queued_entries: account.queued_entries,
+        queued_bytes: account.queued_bytes,
+        suspended: account.suspended,
+    })
 }
 
 /// Streams all of a user's rows, one page at a time.

@@ -30,13 +30,14 @@ use roost_proto::admin::{
     Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BackupSnapshot, BeginBackupRequest,
     ChangeServiceRequest, ChangeServiceResponse, ExportAccountRequest, ExportedRow,
     FinishBackupRequest, FinishBackupResponse, FinishUpgradeRequest, FinishUpgradeResponse,
-    KeepBackupRequest, KeepBackupResponse, ListAccountsRequest, PauseMovesRequest,
-    PauseMovesResponse, ReadBackupRequest, RecoverFileRequest, RecoverFileResponse,
-    RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest, RemoveAccountResponse,
-    RemoveDeviceRequest, RemoveDeviceResponse, RotateTokenRequest, RotateTokenResponse,
-    SetNodeStateRequest, SetNodeStateResponse, SetShardTargetRequest, SetShardTargetResponse,
-    StatusRequest, StatusResponse, SuspendAccountRequest, SuspendAccountResponse,
-    UnlockAccountRequest, UnlockAccountResponse, UploadShardRequest, UploadShardResponse,
+    GetAccountRequest, KeepBackupRequest, KeepBackupResponse, ListAccountsRequest,
+    PauseMovesRequest, PauseMovesResponse, ReadBackupRequest, RecoverFileRequest,
+    RecoverFileResponse, RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest,
+    RemoveAccountResponse, RemoveDeviceRequest, RemoveDeviceResponse, RotateTokenRequest,
+    RotateTokenResponse, SetNodeStateRequest, SetNodeStateResponse, SetShardTargetRequest,
+    SetShardTargetResponse, SignOutAccountRequest, SignOutAccountResponse, StatusRequest,
+    StatusResponse, SuspendAccountRequest, SuspendAccountResponse, UnlockAccountRequest,
+    UnlockAccountResponse, UploadShardRequest, UploadShardResponse,
 };
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{self, Outcome, command, outcome};
@@ -220,6 +221,19 @@ impl Admin for AdminService {
         Ok(Response::new(SuspendAccountResponse {}))
     }
 
+    async fn sign_out_account(
+        &self,
+        request: Request<SignOutAccountRequest>,
+    ) -> Result<Response<SignOutAccountResponse>, Status> {
+        let user = parse_user(&self.authorize(request).await?.user)?;
+        let command = command::Command::RemoveAllDevices(storage::RemoveAllDevices {
+            user: user.to_string(),
+        });
+        self.change_account(Action::RemoveAllDevices, &user, "", command)
+            .await?;
+        Ok(Response::new(SignOutAccountResponse {}))
+    }
+
     async fn unlock_account(
         &self,
         request: Request<UnlockAccountRequest>,
@@ -326,6 +340,16 @@ impl Admin for AdminService {
             }
         });
         Ok(permit.guard(ReceiverStream::new(stream)))
+    }
+
+    async fn get_account(
+        &self,
+        request: Request<GetAccountRequest>,
+    ) -> Result<Response<Account>, Status> {
+        let user = parse_user(&self.authorize(request).await?.user)?;
+        self.audit(Action::ViewAccount, Some(&user), "").await?;
+        let account = account_list_and_export::get(self.router()?, &self.auditor, &user).await;
+        Ok(Response::new(account.map_err(|error| to_status(&error))?))
     }
 
     async fn status(

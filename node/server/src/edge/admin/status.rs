@@ -30,7 +30,7 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
             .is_some_and(|status| status.not_ready_reason.is_none()),
         feature_level_min: node.feature_level_min,
         feature_level_max: node.feature_level_max,
-        load: responses[id].as_ref().and_then(|status| status.load),
+        load: responses[id].as_ref().and_then(|it| it.load.clone()),
         version: node.version.clone(),
         zone: node.zone.clone(),
         state: placement.node_state(*id).unwrap_or_default().into(),
@@ -59,6 +59,7 @@ pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
             0
         },
         cluster_id: placement.cluster_id.clone(),
+        responder: router.context.node_id.to_string(),
         epoch: placement.epoch,
         nodes,
         shards: placement

@@ -73,6 +73,8 @@ pub fn account(
         has_registration_lock: !account.lock_hash.is_empty(),
         blocked: reader.blocked(user.to_ref())?,
         suspended: row.suspended,
+        queued_entries: row.entries,
+        queued_bytes: row.bytes,
     })
 }
 
