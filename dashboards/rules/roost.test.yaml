@@ -695,6 +695,17 @@ tests:
     expr: *firing
     exp_samples:
     - {labels: '{alertname="RoostClusterUnavailable",job="roost"}', value: 1}
+# A store is deleted at 2 min, and its node is restarted at 4 min.
+- interval: 1m
+  input_series:
+  - {series: 'roost_cluster_problems{job="roost",instance="a",code="store_deleted"}', values: 0 0 1 1 0}
+  promql_expr_test:
+  - eval_time: 2m
+    expr: *firing
+    exp_samples:
+    - {labels: '{alertname="RoostStoreDeleted",job="roost"}', value: 1}
+  - eval_time: 4m
+    expr: *firing
 # Node a is isolated from 5 min to 20 min. It has no leader, and its canary stalls.
 - interval: 1m
   input_series:
@@ -704,6 +715,8 @@ tests:
   - {series: 'roost_canary_delay_seconds_count{job="roost",instance="b"}', values: 0+12x25}
   - {series: 'roost_cluster_verdict{job="roost",instance="a"}', values: 1x4 3x14 1x5}
   - {series: 'roost_cluster_verdict{job="roost",instance="b"}', values: 1x4 2x14 1x5}
+  - series: 'roost_cluster_problems{job="roost",instance="b",code="node_unreachable"}'
+    values: 0x4 1x14 0x5
   - {series: 'roost_node_ready{job="roost",instance="a"}', values: 1x4 0x14 1x5}
   - {series: 'roost_node_ready{job="roost",instance="b"}', values: 1x25}
   - {series: 'roost_raft_role{job="roost",instance="a",shard="0"}', values: 4x4 3x14 2x5}
@@ -728,7 +741,7 @@ tests:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
         summary: "Cluster roost is degraded."
-        description: "Run `roost status` to list its problems."
+        description: "The console and `roost status` explain why. Problem: node_unreachable."
         runbook_url: "docs/operate/runbook.md#roostclusterdegraded"
 # One node's canary stalls at 5 min, although the node is ready. A second node confirms it at 10
 # min.

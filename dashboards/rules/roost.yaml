@@ -74,7 +74,10 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: Cluster {{ $labels.job }} is unavailable.
-      description: Some or all users cannot send or receive messages.
+      description: >-
+        Some or all users cannot send or receive messages.
+        {{- range printf "max by (code) (roost_cluster_problems{job=%q}) > 0" $labels.job | query }}
+        Problem: {{ .Labels.code }}.{{ end }}
       runbook_url: >-
         {{ or $externalLabels.roost_runbook "docs/operate/runbook.md" }}#roostclusterunavailable
   - alert: RoostClusterDegraded
@@ -87,7 +90,10 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: Cluster {{ $labels.job }} is degraded.
-      description: Run `roost status` to list its problems.
+      description: >-
+        The console and `roost status` explain why.
+        {{- range printf "max by (code) (roost_cluster_problems{job=%q}) > 0" $labels.job | query }}
+        Problem: {{ .Labels.code }}.{{ end }}
       runbook_url: >-
         {{ or $externalLabels.roost_runbook "docs/operate/runbook.md" }}#roostclusterdegraded
   - alert: RoostShardWithoutLeader
@@ -124,6 +130,7 @@ groups:
     expr: >-
       shard:roost_live_replicas:count
       < on (job, shard) max by (job, shard) (roost_replica_placed_replicas)
+      unless on (job, shard) shard:roost_has_leader:bool == 0
     for: 10m
     labels: {severity: warning}
     annotations:
@@ -307,6 +314,14 @@ groups:
         stop any other node.
       runbook_url: >-
         {{ or $externalLabels.roost_runbook "docs/operate/runbook.md" }}#roostcorruptiondetected
+  - alert: RoostStoreDeleted
+    expr: max by (job) (roost_cluster_problems{code="store_deleted"}) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: Files of a running node's store have been deleted.
+      description: The node loses its data when it exits, within minutes. Do not stop another node.
+      runbook_url: >-
+        {{ or $externalLabels.roost_runbook "docs/operate/runbook.md" }}#rooststoredeleted
   - alert: RoostReplicasDiverged
     # The window exceeds raft.consistency_check_interval_ms, so a persistent mismatch keeps the
     # alert firing.

@@ -97,6 +97,7 @@ await runTest(async () => {
   await waitFor(dev, '.verdict h2', 'Degraded')
   await waitFor(dev, '.problems .message', 'node-1')
   await waitFor(dev, '.nodes tbody tr', 'node-1.*Unreachable')
+  await waitFor(dev, '.nodes tbody tr:last-child', 'node-3.*Do not stop it')
   await dev.until(() => document.querySelectorAll('.cell.leader').length === 5)
   await dev.page.click('.problems summary')
   await waitFor(dev, '.problems [open] h3', 'Runbook: RoostNode')
@@ -135,7 +136,10 @@ await runTest(async () => {
   await node.review('console-large')
 
   // The page outlives the last node.
-  for (const number of [1, 2, 3]) await confirm(dev, 'Kill', `node-${number}`)
+  for (const number of [1, 2]) await confirm(dev, 'Kill', `node-${number}`)
+  await waitFor(dev, '.overview', 'Unavailable.*affects everyone.*QueuesUnknown')
+  await dev.review('console-outage')
+  await confirm(dev, 'Kill', 'node-3')
   await dev.waitForText('no node of this cluster responds')
   await confirm(dev, 'Restart', 'node-3')
   await dev.page.waitForSelector('[aria-label="Kill node-3"]')

@@ -90,7 +90,14 @@ const problems = [
     'roostdiskspacelow',
     [SLOW],
   ],
-].map(([verdict, code, message, runbook, nodes]) => ({ verdict, code, message, runbook, nodes }))
+].map(([verdict, code, message, runbook, nodes]) => ({
+  verdict,
+  code,
+  message,
+  runbook,
+  nodes,
+  shards: nodes.length ? [] : leaderless,
+}))
 
 /** Returns a gRPC-Web response to `Status`. */
 export function statusResponse() {

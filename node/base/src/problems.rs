@@ -88,7 +88,7 @@ codes! {
     /// Two running nodes cannot exchange entries.
     LinkBroken = "link_broken", Degraded, Impaired, "a-link-is-broken";
     /// Files of a running node's store have been deleted.
-    StoreDeleted = "store_deleted", Degraded, Impaired, "the-store-was-deleted";
+    StoreDeleted = "store_deleted", Degraded, Failing, "rooststoredeleted";
     /// A node has corrupt replicas.
     Corruption = "corruption", Degraded, Sound, "roostcorruptiondetected";
     /// A node's free disk space is below the reserve.
@@ -146,6 +146,25 @@ impl Code {
         Self::ALL.iter().copied().find(|code| code.name() == name)
     }
 
+    /// Whether the nodes that report this problem may only be its witnesses, because the cause can
+    /// be another node or an outside service.
+    #[must_use]
+    pub fn is_witnessed(self) -> bool {
+        matches!(
+            self,
+            Self::MessageLost
+                | Self::DeliveryStalled
+                | Self::ReplicasDiverged
+                | Self::OtherCluster
+                | Self::BucketFailing
+                | Self::SmsFailing
+                | Self::SmsLimitReached
+                | Self::PushFailing
+                | Self::WebhookFailing
+                | Self::RequestsRefused
+        )
+    }
+
     /// Returns how long work must keep failing to be a problem, and how long its last failure is
     /// remembered. The second exceeds the work's retry interval.
     fn timing(self) -> (Duration, Duration) {
@@ -163,8 +182,7 @@ impl Code {
 }
 
 /// Records a failed attempt. `subject` distinguishes work that fails independently, such as two
-/// push services. `description` is shown to the operator after the node's name, so it must not
-/// contain personal data.
+/// push services. `description` is shown to the operator, so it must not contain personal data.
 pub fn record_failure(code: Code, subject: &str, description: impl Display) {
     (FAILURES.lock()).record(code, subject, description, Instant::now());
 }

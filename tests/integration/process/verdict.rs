@@ -101,6 +101,6 @@ async fn failing_work_is_reported_but_throttled_users_are_not() -> Result<()> {
     for number in 0..9 {
         clients.push(connect(&format!("+1555000{number}")).await?);
     }
-    wait_for_status(&cli, DEGRADED, "has reached session.sessions_max").await?;
+    wait_for_status(&cli, DEGRADED, "sessions_max (seen by node-1)").await?;
     cluster.tear_down().await
 }

@@ -80,8 +80,8 @@ function Details({ account, reload }: { account: Account; reload: () => void }):
         <thead>
           <tr>
             <th>Device</th>
-            <th>Number</th>
-            <th>Acknowledged up to entry</th>
+            <th>Device number</th>
+            <th>Queue position</th>
           </tr>
         </thead>
         <tbody>

@@ -22,10 +22,7 @@ const CHARTS = {
     line('rejectedPerSecond', 'rejected', 'danger'),
   ],
   'Time to accept, in ms': [line('p50Ms', 'p50', 'accent'), line('p99Ms', 'p99', 'warn-line')],
-  'Queued messages': [
-    line('queued', 'all shards', 'accent'),
-    line('queuedAtLeast', 'some shards missing', 'danger'),
-  ],
+  'Queued messages': [line('queued', 'all shards', 'accent')],
 }
 
 export function Charts({ samples }: { samples: Sample[] }): ReactNode {

@@ -5,12 +5,12 @@ import { Icon } from '../components/icon'
 import { sentence } from './api'
 import { Charts } from './charts'
 import { DevControls } from './dev_controls'
-import { bytes, count, duration, plural } from './format'
+import { bytes, count, duration } from './format'
 import { type Problem, type StatusResponse, Verdict } from './gen/roost/admin/v1/admin_pb'
 import { NodeTable } from './nodes'
 import type { Poll } from './polling'
 import { findSection, RunbookText } from './runbook'
-import { ShardMap } from './shard_map'
+import { ShardMap, unavailableShards } from './shard_map'
 
 /** Maximum number of warnings shown. Every node may send the same ones under its own name. */
 const WARNINGS_MAX = 50
@@ -30,7 +30,7 @@ const VERDICTS: Partial<Record<Verdict, typeof UNKNOWN>> = {
     'alert',
     'Messages flow, but something needs attention.',
   ),
-  [Verdict.UNAVAILABLE]: look('Unavailable', 'bad', 'block', 'Some users cannot send or receive.'),
+  [Verdict.UNAVAILABLE]: look('Unavailable', 'bad', 'block', 'Users are not being served.'),
 }
 
 export const verdictOf = ({ isCurrent, last }: Poll): typeof UNKNOWN =>
@@ -49,7 +49,9 @@ export function ClusterPage({ poll }: { poll: Poll }): ReactNode {
           <div className={`verdict ${tone}`} role="status">
             <Icon name={icon} />
             <h2>{title}</h2>
-            <p className="muted">{text}</p>
+            <p className="muted">
+              {text} {poll.isCurrent && status && describeExtent(status)}
+            </p>
           </div>
           {status && <Facts status={status} />}
         </div>
@@ -78,6 +80,15 @@ export function ClusterPage({ poll }: { poll: Poll }): ReactNode {
       )}
     </>
   )
+}
+
+/** Says how many shards an outage affects, if any. */
+function describeExtent(status: StatusResponse): string {
+  const [affected, total] = [unavailableShards(status).size, status.shards.length - 1]
+  if (affected === 0) return ''
+  return affected < total
+    ? `This affects ${count(affected)} of ${count(total)} shards.`
+    : 'This affects everyone.'
 }
 
 function ProblemRow({ problem }: { problem: Problem }): ReactNode {
@@ -121,12 +132,15 @@ function Facts({ status }: { status: StatusResponse }): ReactNode {
       count(status.shards.length - 1),
       targetShards ? `of ${count(targetShards)}` : 'and meta',
     ],
-    ['Sessions', count(sessions), `on ${plural(loads.length, 'node')}`],
-    [
-      'Queues',
-      bytes(queues?.bytes ?? 0n),
-      oldestMs ? `oldest ${duration(oldestMs)}` : 'nothing waits',
-    ],
+    ['Sessions', count(sessions), loads.length < nodes.length ? 'that are known' : 'in total'],
+    // Only leaders report their queues. A smaller number would look like data loss.
+    status.shards.every((shard) => shard.leader)
+      ? [
+          'Queues',
+          bytes(queues?.bytes ?? 0n),
+          oldestMs ? `oldest ${duration(oldestMs)}` : 'nothing waits',
+        ]
+      : ['Queues', 'Unknown', 'without all leaders'],
     [
       'Version',
       versions.length > 1 ? 'Mixed' : versions[0],

@@ -39,6 +39,8 @@ export function NodeTable({ status, poll }: { status: StatusResponse; poll: Poll
     const ms = load && poll.samples.findLast((it) => it.syncMs?.has(id))?.syncMs?.get(id)
     return ms === undefined ? '–' : `${ms.toFixed(ms < 10 ? 1 : 0)} ms`
   }
+  const toneOf = ({ id }: Node, ...codes: string[]): string =>
+    status.problems.some((it) => codes.includes(it.code) && it.nodes.includes(id)) ? 'warn' : ''
   const [showsAll, setShowsAll] = useState(false)
   const isLong = status.nodes.length > ROWS_MAX
   const rows = sortByName(status.nodes).map((node) => ({ node, ...describeNode(node, status) }))
@@ -74,12 +76,17 @@ export function NodeTable({ status, poll }: { status: StatusResponse; poll: Poll
               <td>
                 <span className={`pill ${tone}`}>{text}</span>
                 <small className="note">
-                  {node.state === NodeState.DRAINED && `${stopAdvice(node, status)} `}
+                  {node.state === NodeState.DRAINED
+                    ? `${stopAdvice(node, status)} `
+                    : node.load &&
+                      node.stopBlocker && <b title={node.stopBlocker}>Do not stop it. </b>}
                   {[node.blockedReason, node.waitReasons].filter(Boolean).map(sentence).join(' ')}
                 </small>
               </td>
-              <td>{node.load ? <DiskUse ratio={1 - node.load.diskFreeRatio} /> : '–'}</td>
-              <td>{syncTime(node)}</td>
+              <td className={toneOf(node, 'disk_full', 'disk_space_low')}>
+                {node.load ? <DiskUse ratio={1 - node.load.diskFreeRatio} /> : '–'}
+              </td>
+              <td className={toneOf(node, 'disk_slow')}>{syncTime(node)}</td>
               <td>{node.load ? count(node.load.sessions) : '–'}</td>
               <td>{node.version}</td>
               <td>
@@ -123,12 +130,16 @@ function NodeAction(props: { node: Node; status: StatusResponse; isDisabled: boo
   const effect = isDrained
     ? 'It may lead shards and receive replicas again.'
     : 'Other nodes take over as leaders of its shards. It keeps its replicas and its clients.'
-  const caution = node.stopBlocker && !isDrained ? ` ${stopAdvice(node, status)}` : ''
+  const isNeeded = !isDrained && node.stopBlocker !== ''
   return (
     <Action
       verb={isDrained ? 'Resume' : 'Drain'}
       subject={node.name}
-      consequence={effect + caution}
+      consequence={
+        isNeeded
+          ? `Do not stop this node, because its shards need it. Draining only hands over leadership.`
+          : effect
+      }
       isDisabled={isDisabled}
       change={() => admin.setNodeState({ node: isNameUnique ? node.name : node.id, state })}
     />

@@ -20,9 +20,8 @@ export interface Sample {
   rejectedPerSecond?: number
   p50Ms?: number
   p99Ms?: number
+  /** Missing while a shard has no leader to report its queues. */
   queued?: number
-  /** Takes the place of `queued` while a shard has no leader to report its queues. */
-  queuedAtLeast?: number
   /** Mean duration of a disk sync since the previous sample, by node id. */
   syncMs?: Map<string, number>
   /** Messages since the previous sample, as cumulative counts by upper bound in seconds. */
@@ -97,8 +96,8 @@ function record(
   const recent = samples.filter((sample) => sample.atMs > atMs - LATENCY_WINDOW_MS)
   sample.p50Ms = percentileMs(recent, 0.5)
   sample.p99Ms = percentileMs(recent, 0.99)
-  const isComplete = status.shards.every((shard) => shard.leader)
-  sample[isComplete ? 'queued' : 'queuedAtLeast'] = Number(status.queues?.entries ?? 0)
+  if (status.shards.every((shard) => shard.leader))
+    sample.queued = Number(status.queues?.entries ?? 0)
   return { last: { status, atMs }, isCurrent: true, samples }
 }
 

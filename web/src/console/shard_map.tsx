@@ -5,7 +5,7 @@
 
 import { type PointerEvent, type ReactNode, useMemo, useState } from 'react'
 import { bytes, compact, count, plural, shardName } from './format'
-import type { Replica, StatusResponse } from './gen/roost/admin/v1/admin_pb'
+import { type Replica, type StatusResponse, Verdict } from './gen/roost/admin/v1/admin_pb'
 import { describeNode, sortByName } from './nodes'
 
 const TABLE_NODES_MAX = 12
@@ -18,10 +18,11 @@ const LISTED_MAX = 6
 
 /** The states of a replica or a shard, with their legend, from the most to the least urgent. */
 const KINDS = {
-  leaderless: 'No leader',
+  unavailable: 'Unavailable',
   down: 'Replica down',
   moving: 'Moving',
   lagging: 'Lagging',
+  impaired: 'Faulty node',
   leader: 'Leader',
   follower: 'Follower',
   settled: 'In sync',
@@ -46,13 +47,20 @@ interface ShardView {
   description: string
 }
 
-function toCell({ node, role, lagEntries, snapshotBytes }: Replica, leader: string): Cell {
+/** Returns the shards that, according to the server, do not serve their users. */
+export const unavailableShards = ({ problems }: StatusResponse): Set<number> =>
+  new Set(problems.flatMap((it) => (it.verdict === Verdict.UNAVAILABLE ? it.shards : [])))
+
+function toCell(replica: Replica, leader: string, faultyNodes: Set<string>): Cell {
+  const { node, role, lagEntries, snapshotBytes } = replica
   const cell = (kind: Kind, label: string, text = role): Cell => ({ node, kind, label, text })
   if (role === 'unreachable' || role === 'failed') return cell('down', '✕')
-  if (node === leader) return cell('leader', 'L')
+  const impaired = (label: string) => cell('impaired', label, `${role}, see problems`)
+  if (node === leader) return faultyNodes.has(node) ? impaired('L') : cell('leader', 'L')
   if (snapshotBytes !== undefined) return cell('moving', '↓', `received ${bytes(snapshotBytes)}`)
   if (role === 'learner' || role === 'copying files') return cell('moving', '↓')
-  if (lagEntries < LAG_ENTRIES_MIN) return cell('follower', '')
+  if (lagEntries < LAG_ENTRIES_MIN)
+    return faultyNodes.has(node) ? impaired('!') : cell('follower', '')
   return cell('lagging', `−${compact(lagEntries)}`, `${count(lagEntries)} entries behind`)
 }
 
@@ -60,10 +68,14 @@ function toViews(status: StatusResponse): ShardView[] {
   const names = new Map(status.nodes.map((node) => [node.id, node.name]))
   const name = (id: string): string => names.get(id) ?? id
   const moving = new Set(status.moves.map((move) => move.shard))
+  const unavailable = unavailableShards(status)
+  // A problem that lists shards shows in the state of their replicas.
+  const faultyNodes = new Set(status.problems.flatMap((it) => (it.shards.length ? [] : it.nodes)))
   const views = status.shards.map(({ id, leader, replicas }): ShardView => {
-    const cells = replicas.map((replica) => toCell(replica, leader))
+    const cells = replicas.map((replica) => toCell(replica, leader, faultyNodes))
     const parts = cells.map((cell) => `${name(cell.node)} ${cell.text}`)
-    const kinds = new Set([leader ? 'settled' : 'leaderless', ...cells.map((cell) => cell.kind)])
+    const state = leader && !unavailable.has(id) ? 'settled' : 'unavailable'
+    const kinds = new Set([state, ...cells.map((cell) => cell.kind)])
     const moves = moving.has(id) ? status.moves.filter((move) => move.shard === id) : []
     for (const { node, from, reason } of moves) {
       const source = replicas.find((replica) => replica.replica === from)?.node
@@ -144,9 +156,9 @@ function Table({ status, shards }: { status: StatusResponse; shards: ShardView[]
         <tr>
           <th>Node</th>
           {shards.map(({ id, kind }) => (
-            <th key={id} className={kind === 'leaderless' ? 'bad' : ''}>
+            <th key={id} className={kind === 'unavailable' ? 'bad' : ''}>
               {shardName(id)}
-              {kind === 'leaderless' && <small>no leader</small>}
+              {kind === 'unavailable' && <small>out</small>}
               {kind === 'planned' && <small>to split</small>}
             </th>
           ))}
@@ -249,7 +261,10 @@ function Grids({ status, shards }: { status: StatusResponse; shards: ShardView[]
           />
           {selected && <ShardLine shard={selected} />}
         </div>
-        <ShardList shards={shards} kinds={['leaderless', 'moving', 'lagging', 'down']} />
+        <ShardList
+          shards={shards}
+          kinds={['unavailable', 'moving', 'lagging', 'down', 'impaired']}
+        />
       </div>
     </div>
   )

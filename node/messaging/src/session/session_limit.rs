@@ -62,7 +62,7 @@ impl SessionPermit {
         };
         let user_sessions = sessions.per_user.get(&user).copied().unwrap_or_default();
         if user_sessions == 0 && !fair_share.has_capacity(1) {
-            let description = "sessions are refused, because it has reached session.sessions_max";
+            let description = "sessions are refused at the limit session.sessions_max";
             problems::record_failure(Code::RequestsRefused, "sessions", description);
         }
         if user_sessions >= user_sessions_max

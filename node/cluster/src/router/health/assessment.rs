@@ -56,9 +56,16 @@ impl Assessment {
         for node in placement.nodes().keys() {
             assessment.check_node(&reports, *node, observer);
         }
+        assessment.add_reported_problems(&reports);
         assessment.check_replicas(&reports);
         assessment.check_cluster(placement, backup_due_ms);
-        (assessment.problems).sort_by_key(|it| (Reverse(it.verdict), Code::parse(&it.code)));
+        assessment.problems.sort_by_cached_key(|it| {
+            (
+                Reverse(it.verdict),
+                Code::parse(&it.code),
+                it.message.clone(),
+            )
+        });
         assessment.find_stop_blockers(&reports);
         if failpoints::is_enabled(Failpoint::AlwaysHealthy) {
             assessment.problems.clear();
@@ -124,7 +131,8 @@ impl Assessment {
             .max_by_key(|(_, peers)| peers.len())
             .and_then(|(node, peers)| (!peers.is_empty()).then_some(*node))
         {
-            let peers = Vec::from_iter(broken.remove(&node).unwrap_or_default());
+            let mut peers = Vec::from_iter(broken.remove(&node).unwrap_or_default());
+            peers.sort_by_key(|peer| reports.name(*peer));
             for others in broken.values_mut() {
                 others.remove(&node);
             }
@@ -141,7 +149,12 @@ impl Assessment {
                 reports.name(node),
                 join_names(peers.iter().map(|peer| reports.name(*peer))),
             );
-            self.add(Code::LinkBroken, message, &[&[node], &*peers].concat(), &[]);
+            // Either end of a single link may be at fault.
+            let suspects = match peers[..] {
+                [peer] => vec![node, peer],
+                _ => vec![node],
+            };
+            self.add(Code::LinkBroken, message, &suspects, &[]);
         }
     }
 
@@ -162,7 +175,6 @@ impl Assessment {
                 );
             }
         } else if let Some(status) = reports.status(node) {
-            self.problems.extend(status.problems.iter().cloned());
             // A cluster may have more nodes than replicas.
             if let Some(reason) = status.not_ready_reason.as_ref().filter(|_| has_replicas) {
                 let message = format!("{name} is not ready: {reason}");
@@ -171,6 +183,31 @@ impl Assessment {
         } else if !reports.is_link_broken(observer, node) {
             let message = format!("{name} is not responding");
             self.add(Code::NodeUnreachable, message, &[node], &[]);
+        }
+    }
+
+    /// Adds the problems that the nodes have found themselves. Witnesses of the same problem share
+    /// an entry, which does not blame them.
+    fn add_reported_problems(&mut self, reports: &Reports<'_>) {
+        let mut witnesses: BTreeMap<(Code, &str), BTreeSet<&str>> = BTreeMap::new();
+        for node in reports.placement.nodes().keys() {
+            let name = reports.name(*node);
+            for problem in reports.status(*node).iter().flat_map(|it| &it.problems) {
+                if let Some(code) = Code::parse(&problem.code).filter(|it| it.is_witnessed()) {
+                    let names = witnesses.entry((code, &problem.message)).or_default();
+                    names.insert(name);
+                } else {
+                    self.problems.push(Problem {
+                        message: format!("{name}: {}", problem.message),
+                        nodes: vec![node.to_string()],
+                        ..problem.clone()
+                    });
+                }
+            }
+        }
+        for ((code, description), names) in witnesses {
+            let message = format!("{description} (seen by {})", join_names(names.iter()));
+            self.add(code, message, &[], &[]);
         }
     }
 
@@ -239,27 +276,16 @@ impl Assessment {
         }
     }
 
-    /// A node may stop if each of its shards keeps a majority that is as fit as its best one now.
-    /// A fault that all nodes share therefore does not block the restarts that repair it.
     fn find_stop_blockers(&mut self, reports: &Reports<'_>) {
         for shard in reports.placement.all_shards() {
             for members in reports.voter_sets(shard) {
-                let majority = members.len() / 2 + 1;
-                let needed = reports
-                    .quorum_fitness(&members, majority)
-                    .max(Fitness::Full);
-                // A shard with fewer than three replicas cannot spare one. Its operator has
-                // accepted downtime, and only needs the other replica to be intact.
-                let quorum = majority.min(members.len().saturating_sub(1));
-                for (_, node) in &members {
-                    let mut others = members.clone();
-                    others.retain(|(_, other)| other != node);
-                    if !self.stop_blockers.contains_key(node)
-                        && reports.quorum_fitness(&others, quorum) < needed
-                    {
+                for node in reports.needed_nodes(&members) {
+                    if !self.stop_blockers.contains_key(&node) {
+                        let mut others = members.clone();
+                        others.retain(|(_, other)| *other != node);
                         let reason = self.describe_impairments(&others);
                         let reason = format!("shard {shard} needs it: {reason}");
-                        self.stop_blockers.insert(*node, reason);
+                        self.stop_blockers.insert(node, reason);
                     }
                 }
             }
@@ -453,19 +479,49 @@ impl<'a> Reports<'a> {
         status.map_or(Fitness::Unfit, StatusResponse::fitness)
     }
 
-    /// Returns the fitness of the best `size` members of which one is linked to all others. A
-    /// group is as fit as its worst member.
-    fn quorum_fitness(&self, members: &[Member], size: usize) -> Fitness {
-        let Some(last) = size.checked_sub(1) else {
-            return Fitness::Sound;
-        };
-        let by_leader = members.iter().filter_map(|leader| {
-            let linked = members.iter().filter(|it| self.are_linked(leader.1, it.1));
-            let mut fitnesses: Vec<Fitness> = linked.map(|it| self.fitness(*it)).collect();
-            fitnesses.sort_unstable_by_key(|fitness| Reverse(*fitness));
-            Some(self.fitness(*leader).min(*fitnesses.get(last)?))
+    /// Returns the nodes without which the voters would have no majority that is, member for
+    /// member, as fit as their best one: either now, or once the failing nodes have exited. A fault
+    /// that several nodes share therefore does not block the restarts that repair it.
+    fn needed_nodes(&self, members: &[Member]) -> BTreeSet<NodeId> {
+        let now = Vec::from_iter(members.iter().map(|it| (it.1, self.fitness(*it))));
+        let mut later = now.clone();
+        later.retain(|(_, fitness)| *fitness != Fitness::Failing);
+        let mut nodes = self.needed_voters(&now, members.len());
+        let needed_later = self.needed_voters(&later, members.len());
+        // A node that responds to nobody may be restarted, which may bring it back in time.
+        nodes.extend(needed_later.intersection(&self.running));
+        nodes
+    }
+
+    /// Returns those of the remaining `voters` that a shard with `size` replicas cannot spare.
+    fn needed_voters(&self, voters: &[(NodeId, Fitness)], size: usize) -> BTreeSet<NodeId> {
+        let mut needed = self.quorum_fitness(voters, size / 2 + 1);
+        needed[0] = needed[0].max(Fitness::Full);
+        // A shard with fewer than three replicas cannot spare one. Its operator has accepted
+        // downtime, and only needs the other replica to be intact.
+        needed.truncate(size.saturating_sub(1));
+        let nodes = voters.iter().map(|(node, _)| *node).filter(|node| {
+            let mut others = voters.to_vec();
+            others.retain(|(other, _)| other != node);
+            self.quorum_fitness(&others, needed.len()) < needed
         });
-        by_leader.max().unwrap_or(Fitness::Unfit)
+        nodes.collect()
+    }
+
+    /// Returns the fitnesses, worst first, of the best `size` voters of which one is linked to all
+    /// others. If there is no such group, all are unfit.
+    fn quorum_fitness(&self, voters: &[(NodeId, Fitness)], size: usize) -> Vec<Fitness> {
+        let by_leader = voters.iter().enumerate().filter_map(|(index, leader)| {
+            let followers = voters[..index].iter().chain(&voters[index + 1..]);
+            let followers = followers.filter(|(node, _)| self.are_linked(leader.0, *node));
+            let mut group = Vec::from_iter(followers.map(|(_, fitness)| *fitness));
+            group.sort_unstable_by_key(|fitness| Reverse(*fitness));
+            group.insert(0, leader.1);
+            let group = group.get_mut(..size)?;
+            group.sort_unstable();
+            Some(group.to_vec())
+        });
+        (by_leader.max()).unwrap_or_else(|| vec![Fitness::Unfit; size])
     }
 }
 

@@ -6,7 +6,6 @@ use futures::future::{join, join_all};
 use roost_base::ids::{NodeId, ShardId};
 use roost_base::metrics::Exposition;
 use roost_base::problems::Code;
-use roost_proto::admin::Problem;
 use roost_proto::peer::{Fitness, Link, LinkState, StatusRequest, StatusResponse};
 
 use crate::controller::watched_peers;
@@ -32,10 +31,7 @@ pub async fn local_status(router: &Router, request: StatusRequest) -> StatusResp
         problems.push((Code::SmsLimitReached, reason.to_owned()));
     }
     let fitness = problems.iter().map(|(code, _)| code.fitness()).min();
-    let problems = problems.into_iter().map(|(code, description)| Problem {
-        nodes: vec![context.node_id.to_string()],
-        ..code.problem(format!("{}: {description}", context.config.name))
-    });
+    let problems = (problems.into_iter()).map(|(code, description)| code.problem(description));
     let metrics = context.metrics.as_ref().filter(|_| !request.is_brief);
     StatusResponse {
         not_ready_reason: router.readiness().err(),

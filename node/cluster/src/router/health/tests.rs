@@ -11,8 +11,9 @@ enum Fault {
     Down,
     NotReady,
     DiskFull,
-    /// The node works until it exits.
+    /// The node works until it exits, which it soon does.
     StoreDeleted,
+    ClockSkew,
 }
 
 /// The true state of a cluster.
@@ -77,6 +78,7 @@ impl Model {
         let code = match self.faults[&node] {
             Fault::DiskFull => Some(Code::DiskFull),
             Fault::StoreDeleted => Some(Code::StoreDeleted),
+            Fault::ClockSkew => Some(Code::ClockSkew),
             Fault::None | Fault::Down | Fault::NotReady => None,
         };
         StatusResponse {
@@ -95,9 +97,10 @@ impl Model {
         Assessment::new(&self.placement, &statuses.collect(), observer, None)
     }
 
-    fn without(&self, node: NodeId) -> Self {
+    /// Returns the state after the selected nodes have stopped.
+    fn without(&self, stops: impl Fn(NodeId, Fault) -> bool) -> Self {
         let faults = self.faults.iter();
-        let faults = faults.map(|(id, fault)| if *id == node { Fault::Down } else { *fault });
+        let faults = faults.map(|(id, it)| if stops(*id, *it) { Fault::Down } else { *it });
         Self {
             cut_links: self.cut_links.clone(),
             ..Self::new(&Vec::from_iter(faults), &[])
@@ -111,7 +114,8 @@ fn fault() -> impl Strategy<Value = Fault> {
         1 => Just(Fault::Down),
         1 => Just(Fault::NotReady),
         1 => Just(Fault::DiskFull),
-        1 => Just(Fault::StoreDeleted),
+        2 => Just(Fault::StoreDeleted),
+        2 => Just(Fault::ClockSkew),
     ]
 }
 
@@ -136,10 +140,16 @@ proptest! {
                 prop_assert_eq!(verdict == Verdict::Unavailable, !is_available);
             }
             for node in model.faults.keys().filter(|it| !assessment.stop_blockers.contains_key(it)) {
-                let stopped = model.without(*node);
+                let later = model.without(|_, fault| fault == Fault::StoreDeleted);
+                for before in [&model, &later] {
+                    let after = before.without(|id, _| id == *node);
+                    for shard in model.placement.all_shards().filter(|it| before.accepts_messages(*it)) {
+                        prop_assert!(after.accepts_messages(shard));
+                    }
+                }
+                let after = model.without(|id, _| id == *node);
                 for shard in model.placement.all_shards() {
-                    prop_assert!(stopped.leader(shard).is_some() || model.leader(shard).is_none());
-                    prop_assert!(stopped.accepts_messages(shard) || !model.accepts_messages(shard));
+                    prop_assert!(after.leader(shard).is_some() || model.leader(shard).is_none());
                 }
             }
         }
@@ -148,13 +158,16 @@ proptest! {
 
 #[test]
 fn restarts_that_repair_a_cluster_are_approved() {
-    use Fault::{DiskFull, Down, None, NotReady, StoreDeleted};
+    use Fault::{ClockSkew, DiskFull, Down, None, NotReady, StoreDeleted};
     for (faults, cut_links, may_stop) in [
         ([None; 3], &[][..], [true; 3]),
         ([None, None, Down], &[], [false, false, true]),
         ([None, None, NotReady], &[], [false, false, true]),
         ([None, None, StoreDeleted], &[], [false, false, true]),
-        ([None, StoreDeleted, StoreDeleted], &[], [true; 3]),
+        ([None, StoreDeleted, StoreDeleted], &[], [false, true, true]),
+        ([None, StoreDeleted, ClockSkew], &[], [false, true, false]),
+        ([Down, None, StoreDeleted], &[], [true, false, false]),
+        ([None, DiskFull, DiskFull], &[], [false, true, true]),
         ([DiskFull; 3], &[], [true; 3]),
         ([None; 3], &[(0, 2)], [false; 3]),
     ] {
