@@ -44,7 +44,7 @@ tests:
     - exp_labels: {job: roost, severity: warning}
       exp_annotations:
         summary: "No canary messages are being delivered."
-        description: "Without the canary, message loss goes undetected: RoostMessageLost and RoostDeliveryStalled cannot fire."
+        description: "Without the canary, lost and late messages go undetected."
         runbook_url: "docs/operate/runbook.md#roostcanaryinactive"
   - eval_time: 50m
     alertname: RoostCanaryInactive
@@ -150,7 +150,7 @@ tests:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
         summary: "Node roost-0:7600 is down."
-        description: "Its shards are under-replicated. Another failure may make some of them unavailable."
+        description: "Its shards are under-replicated, or unavailable if other nodes have failed too."
         runbook_url: "docs/operate/runbook.md#roostnodedown"
   - eval_time: 8m
     alertname: RoostNodeDown
@@ -385,7 +385,7 @@ tests:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
         summary: "The disk on node roost-0:7600 has stalled."
-        description: "A sync took longer than three times raft.election_timeout_ms. Other nodes have taken over leadership."
+        description: "A sync took longer than three times raft.election_timeout_ms. The node does not serve its shards during a stall."
         runbook_url: "docs/operate/runbook.md#roostdiskstalled"
   - eval_time: 20m
     alertname: RoostDiskStalled
@@ -699,13 +699,19 @@ tests:
 - interval: 1m
   input_series:
   - {series: 'roost_cluster_problems{job="roost",instance="a",code="store_deleted"}', values: 0 0 1 1 0}
-  promql_expr_test:
+  alert_rule_test:
   - eval_time: 2m
-    expr: *firing
-    exp_samples:
-    - {labels: '{alertname="RoostStoreDeleted",job="roost"}', value: 1}
+    alertname: RoostStoreDeleted
+    exp_alerts:
+    - exp_labels: {job: roost, severity: critical}
+      exp_annotations:
+        summary: "Files of a running node's store have been deleted."
+        description: >-
+          The node loses its data when it exits, within minutes. The console and `roost status` name
+          it. Do not stop another node.
+        runbook_url: "docs/operate/runbook.md#rooststoredeleted"
   - eval_time: 4m
-    expr: *firing
+    alertname: RoostStoreDeleted
 # Node a is isolated from 5 min to 20 min. It has no leader, and its canary stalls.
 - interval: 1m
   input_series:
@@ -716,6 +722,8 @@ tests:
   - {series: 'roost_cluster_verdict{job="roost",instance="a"}', values: 1x4 3x14 1x5}
   - {series: 'roost_cluster_verdict{job="roost",instance="b"}', values: 1x4 2x14 1x5}
   - series: 'roost_cluster_problems{job="roost",instance="b",code="node_unreachable"}'
+    values: 0x4 1x14 0x5
+  - series: 'roost_cluster_problems{job="roost",instance="a",code="shard_without_leader"}'
     values: 0x4 1x14 0x5
   - {series: 'roost_node_ready{job="roost",instance="a"}', values: 1x4 0x14 1x5}
   - {series: 'roost_node_ready{job="roost",instance="b"}', values: 1x25}

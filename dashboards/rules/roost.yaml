@@ -32,6 +32,15 @@ groups:
   # the cluster is unavailable.
   - record: job:roost_cluster_verdict:min
     expr: min by (job) (roost_cluster_verdict > 0 unless on (job, instance) up == 0)
+  # The problems according to the nodes with that verdict.
+  - record: job:roost_cluster_problems:max
+    expr: >-
+      max by (job, code) (
+        roost_cluster_problems
+        and on (job, instance) (
+          roost_cluster_verdict == on (job) group_left job:roost_cluster_verdict:min
+        )
+      )
   # Number of replicas per shard on reachable nodes.
   - record: shard:roost_live_replicas:count
     expr: count by (job, shard) (roost_raft_role > 0)
@@ -76,7 +85,7 @@ groups:
       summary: Cluster {{ $labels.job }} is unavailable.
       description: >-
         Some or all users cannot send or receive messages.
-        {{- range printf "max by (code) (roost_cluster_problems{job=%q}) > 0" $labels.job | query }}
+        {{- range printf "job:roost_cluster_problems:max{job=%q} > 0" $labels.job | query }}
         Problem: {{ .Labels.code }}.{{ end }}
       runbook_url: >-
         {{ or $externalLabels.roost_runbook "docs/operate/runbook.md" }}#roostclusterunavailable
@@ -92,7 +101,7 @@ groups:
       summary: Cluster {{ $labels.job }} is degraded.
       description: >-
         The console and `roost status` explain why.
-        {{- range printf "max by (code) (roost_cluster_problems{job=%q}) > 0" $labels.job | query }}
+        {{- range printf "job:roost_cluster_problems:max{job=%q} > 0" $labels.job | query }}
         Problem: {{ .Labels.code }}.{{ end }}
       runbook_url: >-
         {{ or $externalLabels.roost_runbook "docs/operate/runbook.md" }}#roostclusterdegraded
@@ -122,8 +131,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: Node {{ $labels.instance }} is down.
-      description: >-
-        Its shards are under-replicated. Another failure may make some of them unavailable.
+      description: Its shards are under-replicated, or unavailable if other nodes have failed too.
       runbook_url: >-
         {{ or $externalLabels.roost_runbook "docs/operate/runbook.md" }}#roostnodedown
   - alert: RoostReplicaMissing
@@ -155,13 +163,12 @@ groups:
     expr: >-
       count by (job) (instance:roost_node:up == 1)
       unless on (job) sum by (job) (increase(roost_canary_delay_seconds_count[10m])) > 0
+      unless on (job) job:roost_cluster_verdict:effective == 3
     for: 10m
     labels: {severity: warning}
     annotations:
       summary: No canary messages are being delivered.
-      description: >-
-        Without the canary, message loss goes undetected: RoostMessageLost and RoostDeliveryStalled
-        cannot fire.
+      description: Without the canary, lost and late messages go undetected.
       runbook_url: >-
         {{ or $externalLabels.roost_runbook "docs/operate/runbook.md" }}#roostcanaryinactive
   # Several nodes test each shard. Takes the second longest wait, so that one faulty node does not
@@ -319,7 +326,9 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: Files of a running node's store have been deleted.
-      description: The node loses its data when it exits, within minutes. Do not stop another node.
+      description: >-
+        The node loses its data when it exits, within minutes. The console and `roost status` name
+        it. Do not stop another node.
       runbook_url: >-
         {{ or $externalLabels.roost_runbook "docs/operate/runbook.md" }}#rooststoredeleted
   - alert: RoostReplicasDiverged
@@ -381,8 +390,8 @@ groups:
     annotations:
       summary: The disk on node {{ $labels.instance }} has stalled.
       description: >-
-        A sync took longer than three times raft.election_timeout_ms. Other nodes have taken over
-        leadership.
+        A sync took longer than three times raft.election_timeout_ms. The node does not serve its
+        shards during a stall.
       runbook_url: >-
         {{ or $externalLabels.roost_runbook "docs/operate/runbook.md" }}#roostdiskstalled
   - alert: RoostDiskSpaceLow

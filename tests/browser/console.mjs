@@ -137,7 +137,7 @@ await runTest(async () => {
 
   // The page outlives the last node.
   for (const number of [1, 2]) await confirm(dev, 'Kill', `node-${number}`)
-  await waitFor(dev, '.overview', 'Unavailable.*affects everyone.*QueuesUnknown')
+  await waitFor(dev, '.overview', 'Unavailable.*reaches no majority.*QueuesUnknown')
   await dev.review('console-outage')
   await confirm(dev, 'Kill', 'node-3')
   await dev.waitForText('no node of this cluster responds')

@@ -141,7 +141,13 @@ pub(super) async fn stop_approved_node(
         result
             .with_context(|| format!("node {observer} approved an unsafe stop of node {node}"))?;
     }
-    ctx.start(&[node])
+    ctx.start(&[node])?;
+    // Healing the fault may involve this node.
+    poll_until(RECOVERY_TIMEOUT, "the stopped node to return", async || {
+        let response = ctx.cluster.metric(node, "roost_node_ready").await;
+        Ok(response.ok().map(drop))
+    })
+    .await
 }
 
 /// Returns a failure for each fault in which a node said `healthy`, although a shard had not

@@ -47,11 +47,14 @@ pub(super) async fn run_faults(
             run_fault(options, ctx, workload, *spec)
                 .await
                 .with_context(|| spec.name)?;
-            // Refusals are reported for ten more seconds. Of the short runs, only the one with
-            // alerts waits for that.
-            let ignored = (options.hold < DETECTION_TIME).then_some("requests_refused");
+            // These are remembered for up to 15 s. Of the short runs, only the one with alerts
+            // waits for that.
+            let ignored: &[&str] = match options.hold < DETECTION_TIME {
+                true => &["requests_refused", "link_unstable"],
+                false => &[],
+            };
             let observers = Observers::running(ctx, &[])?;
-            let is_healthy = observers.wait_until_healthy(ignored.as_slice());
+            let is_healthy = observers.wait_until_healthy(ignored);
             let result = tokio::try_join!(wait_for_fault_free_progress(workload), is_healthy);
             result.context(spec.name)?;
             if let Some(monitoring) = &ctx.monitoring {

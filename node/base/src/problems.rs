@@ -87,6 +87,8 @@ codes! {
     NodeLost = "node_lost", Degraded, Unfit, "a-node-is-lost";
     /// Two running nodes cannot exchange entries.
     LinkBroken = "link_broken", Degraded, Impaired, "a-link-is-broken";
+    /// Two nodes have recently been unable to exchange entries, although neither has restarted.
+    LinkUnstable = "link_unstable", Degraded, Impaired, "a-link-is-broken";
     /// Files of a running node's store have been deleted.
     StoreDeleted = "store_deleted", Degraded, Failing, "rooststoredeleted";
     /// A node has corrupt replicas.
@@ -95,7 +97,7 @@ codes! {
     DiskFull = "disk_full", Degraded, Full, "roostdiskspacelow";
     /// A node's free disk space suffices for messages, but not for files or copies of replicas.
     DiskSpaceLow = "disk_space_low", Degraded, Sound, "roostdiskspacelow";
-    /// A node's disk is much slower than those of the other nodes.
+    /// A node's disk is much slower than those of the other nodes, or takes a second per sync.
     DiskSlow = "disk_slow", Degraded, Impaired, "roosthighdisksynclatency";
     /// A node replicates entries much more slowly than the other nodes.
     NodeSlow = "node_slow", Degraded, Impaired, "a-node-is-slow";

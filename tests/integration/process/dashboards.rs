@@ -170,7 +170,7 @@ async fn alert_rules_pass_promtool_tests() -> Result<()> {
     let mut test = Command::new("promtool");
     test.args(["test", "rules"]).arg(project_path(RULE_TESTS));
     test.kill_on_drop(true);
-    // The evaluation needs about 15 CPU-seconds, and shares the CPU with other tests.
+    // The evaluation needs about 30 CPU-seconds, and shares the CPU with other tests.
     let output = with_timeout(
         5 * STEP_TIMEOUT,
         "promtool to finish the rule tests",

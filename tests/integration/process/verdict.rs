@@ -99,7 +99,7 @@ async fn failing_work_is_reported_but_throttled_users_are_not() -> Result<()> {
 
     let mut clients = Vec::new();
     for number in 0..9 {
-        clients.push(connect(&format!("+1555000{number}")).await?);
+        clients.push(connect(&format!("+1555100{number}")).await?);
     }
     wait_for_status(&cli, DEGRADED, "sessions_max (seen by node-1)").await?;
     cluster.tear_down().await

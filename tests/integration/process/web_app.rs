@@ -330,7 +330,9 @@ async fn web_examples_run() -> Result<()> {
     let static_dir = tempfile::tempdir()?;
     for file in fs::read_dir(web_app_dir()?)? {
         let file = file?;
-        fs::copy(file.path(), static_dir.path().join(file.file_name()))?;
+        if file.file_type()?.is_file() {
+            fs::copy(file.path(), static_dir.path().join(file.file_name()))?;
+        }
     }
     run_script("doc_examples.mjs", static_dir.path(), static_dir.path()).await
 }

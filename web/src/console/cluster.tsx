@@ -86,6 +86,8 @@ export function ClusterPage({ poll }: { poll: Poll }): ReactNode {
 function describeExtent(status: StatusResponse): string {
   const [affected, total] = [unavailableShards(status).size, status.shards.length - 1]
   if (affected === 0) return ''
+  if (2 * status.nodes.filter((node) => node.load).length <= status.nodes.length)
+    return 'This node reaches no majority. If other nodes are running, ask them too.'
   return affected < total
     ? `This affects ${count(affected)} of ${count(total)} shards.`
     : 'This affects everyone.'

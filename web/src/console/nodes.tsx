@@ -4,7 +4,7 @@ import { type ReactNode, useState } from 'react'
 import { Action } from './action'
 import { admin, sentence } from './api'
 import { count } from './format'
-import type { Node, StatusResponse } from './gen/roost/admin/v1/admin_pb'
+import { type Node, type StatusResponse, Verdict } from './gen/roost/admin/v1/admin_pb'
 import { NodeState } from './gen/roost/storage/v1/cluster_pb'
 import type { Poll } from './polling'
 
@@ -76,10 +76,7 @@ export function NodeTable({ status, poll }: { status: StatusResponse; poll: Poll
               <td>
                 <span className={`pill ${tone}`}>{text}</span>
                 <small className="note">
-                  {node.state === NodeState.DRAINED
-                    ? `${stopAdvice(node, status)} `
-                    : node.load &&
-                      node.stopBlocker && <b title={node.stopBlocker}>Do not stop it. </b>}
+                  <StopAdvice node={node} status={status} />{' '}
                   {[node.blockedReason, node.waitReasons].filter(Boolean).map(sentence).join(' ')}
                 </small>
               </td>
@@ -111,8 +108,12 @@ function DiskUse({ ratio }: { ratio: number }): ReactNode {
   )
 }
 
-function stopAdvice(node: Node, status: StatusResponse): string {
-  if (node.stopBlocker) return `Do not stop it yet: ${sentence(node.stopBlocker)}`
+/** Gives the answer of `roost node ok-to-stop`, unless any node of a healthy cluster may stop. */
+function StopAdvice({ node, status }: { node: Node; status: StatusResponse }): ReactNode {
+  const isDrained = node.state === NodeState.DRAINED
+  if (node.stopBlocker && isDrained) return `Do not stop it yet: ${sentence(node.stopBlocker)}`
+  if (node.stopBlocker) return <b title={node.stopBlocker}>Do not stop it.</b>
+  if (!isDrained && (status.verdict === Verdict.HEALTHY || !node.load)) return null
   // A node of an older version sends neither a verdict nor a reason.
   if (!status.verdict) return 'Run “roost node ok-to-stop” before you stop it.'
   const isLeader = status.shards.some((shard) => shard.leader === node.id)
@@ -137,7 +138,7 @@ function NodeAction(props: { node: Node; status: StatusResponse; isDisabled: boo
       subject={node.name}
       consequence={
         isNeeded
-          ? `Do not stop this node, because its shards need it. Draining only hands over leadership.`
+          ? 'Do not stop this node, because its shards need it. Draining only hands over leadership.'
           : effect
       }
       isDisabled={isDisabled}

@@ -162,9 +162,16 @@ impl Controller {
              node will not lead any shards; correct its clock";
         let is_skewed = self.is_clock_skewed(&self.watched_nodes());
         health.set_problem(Code::ClockSkew, is_skewed.then_some(description));
-        let description = "the disk is much slower than the other nodes' disks, so this node will \
-             not lead any shards";
-        health.set_problem(Code::DiskSlow, self.is_disk_slow().then_some(description));
+        let description = if self.is_disk_slow() {
+            Some(
+                "the disk is much slower than the other nodes' disks, so this node will not lead \
+                 any shards",
+            )
+        } else {
+            (self.context.syncer.stats().median_latency >= Duration::from_secs(1))
+                .then_some("most disk syncs take more than a second; check the storage")
+        };
+        health.set_problem(Code::DiskSlow, description);
     }
 
     /// Whether this node's disk is far slower than those of the other nodes.

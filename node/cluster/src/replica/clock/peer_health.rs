@@ -18,6 +18,8 @@ pub struct PeerHealth {
     reports: Mutex<BTreeMap<NodeId, Report>>,
     /// Time at which this node first probed each peer.
     first_probed: Mutex<BTreeMap<NodeId, Instant>>,
+    /// For each link that has ever passed a test, the time at which it last failed one.
+    link_failures: Mutex<BTreeMap<NodeId, Option<Instant>>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -66,6 +68,7 @@ impl PeerHealth {
     /// Forgets all nodes except `watched`, so that the others do not count as silent.
     pub fn retain(&self, watched: &BTreeSet<NodeId>) {
         self.reports.lock().retain(|id, _| watched.contains(id));
+        (self.link_failures.lock()).retain(|id, _| watched.contains(id));
         self.first_probed
             .lock()
             .retain(|id, _| watched.contains(id));
@@ -96,6 +99,18 @@ impl PeerHealth {
         let reports = self.reports.lock();
         let report = reports.get(&node);
         report.is_some_and(|report| report.stays_broken && report.shows_broken_link())
+    }
+
+    /// Records a test of the link to a peer, and returns the time since the link last failed one.
+    /// Failures before its first success do not count, because this node may have just started.
+    pub fn record_link_test(&self, node: NodeId, has_passed: bool) -> Option<Duration> {
+        let mut failures = self.link_failures.lock();
+        if has_passed {
+            failures.entry(node).or_default();
+        } else if let Some(failed_at) = failures.get_mut(&node) {
+            *failed_at = Some(Instant::now());
+        }
+        failures.get(&node)?.map(|failed_at| failed_at.elapsed())
     }
 
     /// Whether the links to a majority of `voters` are [broken](Self::is_link_broken).

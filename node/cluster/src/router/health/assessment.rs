@@ -52,7 +52,8 @@ impl Assessment {
         let reports = Reports::new(placement, statuses);
         let mut assessment = Self::default();
         assessment.check_shards(&reports);
-        assessment.check_links(&reports);
+        assessment.check_links(&reports, Code::LinkBroken, Reports::is_link_broken);
+        assessment.check_links(&reports, Code::LinkUnstable, Reports::is_link_unstable);
         for node in placement.nodes().keys() {
             assessment.check_node(&reports, *node, observer);
         }
@@ -123,10 +124,21 @@ impl Assessment {
         }
     }
 
-    /// Attributes the broken links to as few nodes as possible, because a single fault usually
-    /// breaks all links of one node.
-    fn check_links(&mut self, reports: &Reports<'_>) {
-        let mut broken = reports.broken_links();
+    /// Attributes the faulty links to as few nodes as possible, because a single fault usually
+    /// affects all links of one node.
+    fn check_links<'a>(
+        &mut self,
+        reports: &Reports<'a>,
+        code: Code,
+        is_faulty: fn(&Reports<'a>, NodeId, NodeId) -> bool,
+    ) {
+        let mut broken: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
+        for &(from, to) in reports.links.keys() {
+            if is_faulty(reports, from, to) {
+                broken.entry(from).or_default().insert(to);
+                broken.entry(to).or_default().insert(from);
+            }
+        }
         while let Some(node) = (broken.iter().rev())
             .max_by_key(|(_, peers)| peers.len())
             .and_then(|(node, peers)| (!peers.is_empty()).then_some(*node))
@@ -140,12 +152,19 @@ impl Assessment {
                 let states = [reports.link(node, *peer), reports.link(*peer, node)];
                 states.contains(&Some(LinkState::OnlyHeartbeats))
             });
-            let hint = match passes_heartbeats {
-                true => "heartbeats pass, so check the path for packet loss and a wrong MTU",
-                false => "check the network between them",
+            let (verb, hint) = match (code, passes_heartbeats) {
+                (Code::LinkUnstable, _) => (
+                    "recently could not",
+                    "if this persists, check the path for packet loss",
+                ),
+                (_, true) => (
+                    "cannot",
+                    "heartbeats pass, so check the path for packet loss and a wrong MTU",
+                ),
+                (_, false) => ("cannot", "check the network between them"),
             };
             let message = format!(
-                "{} cannot exchange entries with {}; {hint}",
+                "{} {verb} exchange entries with {}; {hint}",
                 reports.name(node),
                 join_names(peers.iter().map(|peer| reports.name(*peer))),
             );
@@ -154,7 +173,7 @@ impl Assessment {
                 [peer] => vec![node, peer],
                 _ => vec![node],
             };
-            self.add(Code::LinkBroken, message, &suspects, &[]);
+            self.add(code, message, &suspects, &[]);
         }
     }
 
@@ -181,7 +200,13 @@ impl Assessment {
                 self.add(Code::NodeNotReady, message, &[node], &[]);
             }
         } else if !reports.is_link_broken(observer, node) {
-            let message = format!("{name} is not responding");
+            let message = match reports.has_majority {
+                true => format!("{name} is not responding"),
+                false => format!(
+                    "{name} is not responding to {}, which may itself be cut off from most nodes",
+                    reports.name(observer)
+                ),
+            };
             self.add(Code::NodeUnreachable, message, &[node], &[]);
         }
     }
@@ -313,6 +338,8 @@ struct Reports<'a> {
     hosts: BTreeSet<NodeId>,
     /// The nodes that have responded to anyone.
     running: BTreeSet<NodeId>,
+    /// Whether most of the hosts have reported.
+    has_majority: bool,
 }
 
 impl<'a> Reports<'a> {
@@ -325,6 +352,7 @@ impl<'a> Reports<'a> {
             links: BTreeMap::new(),
             hosts: hosts.collect(),
             running: BTreeSet::new(),
+            has_majority: false,
         };
         for node in placement.nodes().keys() {
             let Some(status) = reports.status(*node) else {
@@ -345,6 +373,8 @@ impl<'a> Reports<'a> {
                 }
             }
         }
+        let reporting = (reports.hosts.iter()).filter(|it| reports.status(**it).is_some());
+        reports.has_majority = 2 * reporting.count() > reports.hosts.len();
         reports
     }
 
@@ -372,26 +402,25 @@ impl<'a> Reports<'a> {
         self.links.get(&(from, to)).copied()
     }
 
-    /// Whether `to` is running, but `from` failed to send it entries.
-    fn is_link_broken(&self, from: NodeId, to: NodeId) -> bool {
-        self.running.contains(&to) && self.link(from, to).is_some_and(|it| it != LinkState::Up)
+    /// Whether `from` has just sent entries to `to`, or `None` if it has not tried.
+    fn passes(&self, from: NodeId, to: NodeId) -> Option<bool> {
+        let state = self.link(from, to)?;
+        Some(matches!(state, LinkState::Up | LinkState::Recovering))
     }
 
-    /// Returns the other ends of each node's broken links.
-    fn broken_links(&self) -> BTreeMap<NodeId, BTreeSet<NodeId>> {
-        let mut broken: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
-        for &(from, to) in self.links.keys() {
-            if self.is_link_broken(from, to) {
-                broken.entry(from).or_default().insert(to);
-                broken.entry(to).or_default().insert(from);
-            }
-        }
-        broken
+    /// Whether `to` is running, but `from` failed to send it entries.
+    fn is_link_broken(&self, from: NodeId, to: NodeId) -> bool {
+        self.running.contains(&to) && self.passes(from, to) == Some(false)
+    }
+
+    /// Whether both ends of a working link remember a failure. After a restart, only one does.
+    fn is_link_unstable(&self, a: NodeId, b: NodeId) -> bool {
+        [self.link(a, b), self.link(b, a)] == [Some(LinkState::Recovering); 2]
     }
 
     /// Whether entries were seen to pass in both directions.
     fn are_linked(&self, a: NodeId, b: NodeId) -> bool {
-        a == b || [self.link(a, b), self.link(b, a)] == [Some(LinkState::Up); 2]
+        a == b || [self.passes(a, b), self.passes(b, a)] == [Some(true); 2]
     }
 
     /// Returns a shard's leader and term. A leader that only the observer cannot reach still serves
@@ -402,7 +431,7 @@ impl<'a> Reports<'a> {
             let replica = self.replica(member)?;
             let leader = NodeId::parse(&replica.leader).ok()?;
             let is_confirmed = replica.is_leader
-                || self.status(leader).is_none() && self.link(member.1, leader)? == LinkState::Up;
+                || self.status(leader).is_none() && self.passes(member.1, leader)?;
             is_confirmed.then_some((leader, replica.term))
         });
         // After a partition, two replicas may claim leadership. The higher term wins.
@@ -513,7 +542,9 @@ impl<'a> Reports<'a> {
     fn quorum_fitness(&self, voters: &[(NodeId, Fitness)], size: usize) -> Vec<Fitness> {
         let by_leader = voters.iter().enumerate().filter_map(|(index, leader)| {
             let followers = voters[..index].iter().chain(&voters[index + 1..]);
-            let followers = followers.filter(|(node, _)| self.are_linked(leader.0, *node));
+            let followers = followers.filter(|(node, _)| {
+                self.are_linked(leader.0, *node) && !self.is_link_unstable(leader.0, *node)
+            });
             let mut group = Vec::from_iter(followers.map(|(_, fitness)| *fitness));
             group.sort_unstable_by_key(|fitness| Reverse(*fitness));
             group.insert(0, leader.1);

@@ -7,6 +7,7 @@ use roost_base::ids::{NodeId, ShardId};
 use roost_base::metrics::Exposition;
 use roost_base::problems::Code;
 use roost_proto::peer::{Fitness, Link, LinkState, StatusRequest, StatusResponse};
+use tokio::time::Instant;
 
 use crate::controller::watched_peers;
 use crate::router::Router;
@@ -14,6 +15,11 @@ use crate::router::Router;
 /// Timeout for the test of a link, unless the network is slow. At most half the timeout of the
 /// status request, so that one dead node does not make all others seem unresponsive.
 const LINK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Duration above which a test that passes is remembered as a failure, unless the network is slow.
+/// Such delays, caused by retransmissions, make a shard lose its leader.
+const LINK_DELAY_MAX: Duration = Duration::from_millis(500);
+/// Time for which a failed test of a link is remembered. A lossy link passes some tests by chance.
+const LINK_MEMORY: Duration = Duration::from_secs(15);
 
 /// Returns this node's status, after testing its links and checking its files.
 pub async fn local_status(router: &Router, request: StatusRequest) -> StatusResponse {
@@ -54,9 +60,16 @@ async fn test_links(router: &Router, request: StatusRequest) -> Vec<Link> {
     let watches_all = replicas.get(ShardId::META).is_some();
     let mut peers = watched_peers(&placement, context.node_id, watches_all);
     peers.retain(|node| !request.skips_links && !placement.has_left(*node));
-    let timeout = LINK_TIMEOUT.max(context.config.raft.call_timeout_min() / 2);
+    let timeout_min = context.config.raft.call_timeout_min() / 2;
+    let timeout = LINK_TIMEOUT.max(timeout_min);
     let test = async |node: NodeId| {
-        let state = if replicas.can_send_entries(node, timeout).await {
+        let started_at = Instant::now();
+        let has_passed = replicas.can_send_entries(node, timeout).await;
+        let is_prompt = has_passed && started_at.elapsed() <= LINK_DELAY_MAX.max(timeout_min);
+        let since_failure = replicas.peer_health.record_link_test(node, is_prompt);
+        let state = if has_passed && since_failure.is_some_and(|it| it < LINK_MEMORY) {
+            LinkState::Recovering
+        } else if has_passed {
             LinkState::Up
         } else if replicas.peer_health.is_link_broken(node) {
             LinkState::OnlyHeartbeats

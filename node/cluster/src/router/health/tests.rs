@@ -21,6 +21,8 @@ struct Model {
     placement: Placement,
     faults: BTreeMap<NodeId, Fault>,
     cut_links: Vec<[NodeId; 2]>,
+    /// Whether the cut links are only lossy, and happen to pass every packet of the assessment.
+    is_lucky: bool,
 }
 
 impl Model {
@@ -33,12 +35,18 @@ impl Model {
             faults: nodes.iter().copied().zip(faults.iter().copied()).collect(),
             cut_links: cut_links.filter(|[a, b]| a != b).collect(),
             placement,
+            is_lucky: false,
         }
     }
 
     fn reaches(&self, a: NodeId, b: NodeId) -> bool {
         let is_cut = self.cut_links.contains(&[a, b]) || self.cut_links.contains(&[b, a]);
         !is_cut && self.faults[&a] != Fault::Down && self.faults[&b] != Fault::Down
+    }
+
+    fn seems_to_reach(&self, a: NodeId, b: NodeId) -> bool {
+        self.reaches(a, b)
+            || self.is_lucky && ![a, b].map(|it| self.faults[&it]).contains(&Fault::Down)
     }
 
     /// Returns a node that reaches a majority, preferring one with disk space.
@@ -57,7 +65,7 @@ impl Model {
     fn status(&self, node: NodeId) -> StatusResponse {
         let replicas = self.placement.all_shards().filter_map(|shard| {
             let (id, _) = (self.placement.replicas(shard).iter()).find(|it| it.1 == node)?;
-            let leader = (self.leader(shard)).filter(|leader| self.reaches(node, *leader));
+            let leader = (self.leader(shard)).filter(|leader| self.seems_to_reach(node, *leader));
             Some(ReplicaStatus {
                 shard: shard.0,
                 replica: id.0,
@@ -72,6 +80,7 @@ impl Model {
             node: peer.to_string(),
             state: match self.reaches(node, *peer) {
                 true => LinkState::Up.into(),
+                false if self.seems_to_reach(node, *peer) => LinkState::Recovering.into(),
                 false => LinkState::Down.into(),
             },
         });
@@ -92,7 +101,10 @@ impl Model {
     }
 
     fn assess(&self, observer: NodeId) -> Assessment {
-        let status = |node| self.reaches(observer, node).then(|| self.status(node));
+        let status = |node| {
+            self.seems_to_reach(observer, node)
+                .then(|| self.status(node))
+        };
         let statuses = self.faults.keys().map(|node| (*node, status(*node)));
         Assessment::new(&self.placement, &statuses.collect(), observer, None)
     }
@@ -126,8 +138,9 @@ proptest! {
     fn no_observer_is_more_optimistic_than_the_truth(
         faults in prop::collection::vec(fault(), 3..=5),
         cut_links in prop::collection::vec((0..5_usize, 0..5_usize), 0..3),
+        is_lucky: bool,
     ) {
-        let model = Model::new(&faults, &cut_links);
+        let model = Model { is_lucky, ..Model::new(&faults, &cut_links) };
         let is_available = model.placement.user_shards().all(|it| model.accepts_messages(it));
         let has_fault = faults.iter().any(|it| *it != Fault::None) || !model.cut_links.is_empty();
         let is_running = |node: &&NodeId| model.faults[*node] != Fault::Down;
@@ -136,7 +149,8 @@ proptest! {
             let verdict = assessment.verdict();
             prop_assert_eq!(verdict == Verdict::Healthy, !has_fault);
             // An observer that misses a report may err in either direction, but is not healthy.
-            if model.faults.keys().filter(is_running).all(|it| model.reaches(*observer, *it)) {
+            let mut running = model.faults.keys().filter(is_running);
+            if !is_lucky && running.all(|it| model.reaches(*observer, *it)) {
                 prop_assert_eq!(verdict == Verdict::Unavailable, !is_available);
             }
             for node in model.faults.keys().filter(|it| !assessment.stop_blockers.contains_key(it)) {

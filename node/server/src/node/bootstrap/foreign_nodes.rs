@@ -48,8 +48,8 @@ impl ForeignNodes {
         (!nodes.is_empty()).then(|| {
             format!(
                 "another cluster is running at {}; messages that clients send there never reach \
-                 this cluster. After a restore, stop the nodes of the old cluster. Otherwise \
-                 check cluster.initial_nodes and cluster.tokens",
+                 this cluster. Compare cluster.tokens and cluster.initial_nodes on all nodes. Only \
+                 after a restore, stop the nodes of the old cluster",
                 nodes.join(", ")
             )
         })
