@@ -25,7 +25,7 @@ pub enum KillTarget {
     Leader,
     /// As many nodes as every shard can tolerate losing.
     Minority,
-    /// So many nodes that every shard loses its majority.
+    /// Enough nodes that every shard loses its majority.
     Majority,
     /// Every node.
     All,
