@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
@@ -14,6 +15,7 @@ use super::{BlobId, Volume};
 pub struct MemoryVolume {
     entries: Mutex<Entries>,
     synced_entries: Mutex<Entries>,
+    is_full: AtomicBool,
 }
 
 /// Files and directories by path.
@@ -43,7 +45,13 @@ impl MemoryVolume {
         Self {
             synced_entries: entries.clone().into(),
             entries: entries.into(),
+            is_full: AtomicBool::default(),
         }
+    }
+
+    /// Sets whether writes fail for lack of space.
+    pub fn set_full(&self, is_full: bool) {
+        self.is_full.store(is_full, Ordering::Relaxed);
     }
 
     /// Returns the ids and stored bytes of all complete files.
@@ -111,6 +119,9 @@ impl Volume for MemoryVolume {
     }
 
     fn write(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        if self.is_full.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         let mut entries = self.entries.lock();
         if !has_parent(&entries, path) {
             return Err(io::ErrorKind::NotFound.into());

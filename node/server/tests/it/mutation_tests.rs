@@ -131,7 +131,6 @@ fn first_seed_to_try(failpoint: Failpoint) -> u64 {
         Failpoint::OutboxNotCopied => 105,
         Failpoint::RowUnchecked => 25,
         Failpoint::ChildRepeatsRows => 11,
-        Failpoint::MoveWithoutFiles => 29,
         _ => *SEEDS.start(),
     }
 }
@@ -152,10 +151,11 @@ fn plan_for(failpoint: Failpoint, seed: u64) -> Plan {
             | Failpoint::OutboxNotCopied
             | Failpoint::ChildRepeatsRows
     );
+    let repairs_slowly = failpoint == Failpoint::MoveWithoutFiles;
     Plan {
         splits,
-        files: (failpoint == Failpoint::MoveWithoutFiles).then_some(Procedure::ReplaceDisks),
-        timeout_s: CLIENT_TIMEOUT_S,
+        files: repairs_slowly.then_some(Procedure::ReplaceDisksWithSlowRepairs),
+        timeout_s: CLIENT_TIMEOUT_S * if repairs_slowly { 6 } else { 1 },
         fault_bias,
         ..plan(seed)
     }

@@ -264,6 +264,10 @@ impl<'a> FileWorkload<'a> {
         )
         .await;
 
+        // The downloads of a lost file are retried until no time is left for anything else.
+        if !self.scenario.file_findings.borrow().is_empty() {
+            return;
+        }
         let guest = USERS[3];
         let name = "successor".to_owned();
         let unsent = self.upload(USERS[0], guest, b"draft").await;

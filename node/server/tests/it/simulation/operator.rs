@@ -25,12 +25,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time for which a new disk cannot store files. It stands in for a long repair.
 const REPAIR_DELAY_MAX_MS: usize = 10_000;
+const SLOW_REPAIR_DELAY: Duration = Duration::from_secs(60);
 
 /// The steps that follow the last random fault.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Procedure {
     /// Every disk is replaced, each as soon as the cluster is healthy.
     ReplaceDisks,
+    /// Like `ReplaceDisks`, but each repair takes longer than replacing the other disks would.
+    ReplaceDisksWithSlowRepairs,
     /// Every disk is replaced, each as soon as a dry run reports no loss.
     ReplaceDisksAfterDryRun,
     /// Two of three disks are destroyed, and all shards are recovered from a lagging node.
@@ -42,15 +45,22 @@ pub(crate) enum Procedure {
 struct Operator<'a> {
     scenario: &'a Scenario,
     files: &'a FileWorkload<'a>,
+    procedure: Procedure,
 }
 
 /// Runs a procedure, and waits until every file is fully replicated again.
 pub(super) async fn run(scenario: &Scenario, files: &FileWorkload<'_>, procedure: Procedure) {
-    let operator = Operator { scenario, files };
+    let operator = Operator {
+        scenario,
+        files,
+        procedure,
+    };
     let node_count = scenario.cluster.node_count();
     match procedure {
         Procedure::RecoverShards if node_count == NODES => operator.recover_shards().await,
-        Procedure::ReplaceDisks | Procedure::RecoverShards => {
+        Procedure::ReplaceDisks
+        | Procedure::ReplaceDisksWithSlowRepairs
+        | Procedure::RecoverShards => {
             for node in 0..node_count {
                 operator.wait_until_healthy().await;
                 operator.replace_disk(node).await;
@@ -79,15 +89,24 @@ impl Operator<'_> {
         self.scenario.count_event("replaced disk");
         cluster.crash(node, 0);
         cluster.wipe(node);
+        let volume = cluster.volume(node);
+        volume.set_full(matches!(
+            self.procedure,
+            Procedure::ReplaceDisksWithSlowRepairs
+        ));
         cluster.power_on(node).await;
         let context = Arc::clone(&self.router(node).context);
         context.health.set_file_space_low(true);
         self.wait_for("new replicas", async || cluster.health_problems())
             .await;
-        let delay = Duration::from_millis(self.files.pick(REPAIR_DELAY_MAX_MS) as u64);
+        let delay = match self.procedure {
+            Procedure::ReplaceDisksWithSlowRepairs => SLOW_REPAIR_DELAY,
+            _ => Duration::from_millis(self.files.pick(REPAIR_DELAY_MAX_MS) as u64),
+        };
         tokio::spawn(async move {
             sleep(delay).await;
             context.health.set_file_space_low(false);
+            volume.set_full(false);
         });
     }
 
@@ -235,6 +254,10 @@ impl Operator<'_> {
     fn misplaced_files(&self, node: usize) -> Vec<String> {
         let router = self.router(node);
         let copies = self.scenario.cluster.volume(node).files();
+        let nodes = 0..self.scenario.cluster.node_count();
+        let volumes: Vec<_> = nodes
+            .map(|it| self.scenario.cluster.volume(it).files())
+            .collect();
         let uploads = self.files.uploads.borrow();
         let misplaced = uploads.iter().filter(|upload| {
             let copy = copies.get(&blob_id(&upload.id));
@@ -243,9 +266,12 @@ impl Operator<'_> {
                 return copy.is_some();
             };
             let row = reader(&replica.view()).media(UserRef::new(upload.owner), &upload.id);
-            row.is_ok_and(|row| row.is_some())
-                && !upload.expected.may_be_gone
-                && !copy.is_some_and(|copy| copy.starts_with(&upload.expected.content))
+            // A bit may have flipped in the checksums that follow the content.
+            let mut all_copies = volumes.iter().filter_map(|it| it.get(&blob_id(&upload.id)));
+            let is_intact = copy.is_some_and(|copy| {
+                copy.starts_with(&upload.expected.content) && all_copies.all(|it| it == copy)
+            });
+            row.is_ok_and(|row| row.is_some()) && !upload.expected.may_be_gone && !is_intact
         });
         misplaced
             .map(|upload| format!("file {} on node {node}", upload.id))
