@@ -82,7 +82,7 @@ let received = 0;
 let isSendDone = text === undefined;
 let exitCode = 1;
 let serverTime;
-/** Identifies the message in the recipient's queue. Set once the message is accepted. */
+/** Identifies the message in receipts. Set once the message is accepted. */
 let messageRef;
 /** Receipts that arrived before the send response. */
 const earlyReceipts = [];

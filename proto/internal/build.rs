@@ -24,6 +24,10 @@ const CLIENT_FILES: &[&str] = &[
     "roost/admin/v1/admin.proto",
 ];
 
+/// The fields of `User` that are always present.
+const USER_PARTS: [&str; 6] = ["queue", "cleanup", "receipts", "push", "history", "owner"];
+const LABEL_REQUIRED: i32 = 2;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=roost");
     println!("cargo:rerun-if-changed=../api/roost");
@@ -33,11 +37,25 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         out_dir.join("client_descriptors.bin"),
         client_descriptors.encode_to_vec(),
     )?;
-    let all_descriptors = protox::compile(FILES, INCLUDES)?;
+    let mut all_descriptors = protox::compile(FILES, INCLUDES)?;
     std::fs::write(
         out_dir.join("descriptors.bin"),
         all_descriptors.encode_to_vec(),
     )?;
+    // proto3 cannot declare a required field, for which prost generates no `Option`.
+    let files = all_descriptors.file.iter_mut();
+    let messages = files
+        .filter(|file| file.package() == "roost.storage.v1")
+        .flat_map(|file| &mut file.message_type);
+    for user in messages.filter(|message| message.name() == "User") {
+        for part in user
+            .field
+            .iter_mut()
+            .filter(|it| USER_PARTS.contains(&it.name()))
+        {
+            part.label = Some(LABEL_REQUIRED);
+        }
+    }
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".roost.peer.v1.FileReport")

@@ -29,13 +29,16 @@ for await (const line of createInterface(process.stdin)) {
   if (text) await roost.send(chat, text)
   const storedMessages = await roost.getMessagesFrom(chat, from, Infinity)
   // These JSON keys must match the structs in chaos-tests/src/workload/sdk/subprocess.rs.
-  const messages = storedMessages.map(({ sortKey, id, content, messageRef, status }) => ({
-    sort_key: sortKey,
-    id,
-    text: getText(content),
-    message_ref: messageRef,
-    status: status && { type: status.type, code: status.code },
-  }))
+  const messages = storedMessages.map(
+    ({ sortKey, id, content, messageRef, queuePosition, status }) => ({
+      sort_key: sortKey,
+      id,
+      text: getText(content),
+      message_ref: messageRef,
+      queue_position: queuePosition,
+      status: status && { type: status.type, code: status.code },
+    }),
+  )
   const notices = await roost.getMessagesFrom(SYSTEM_CHAT, 0, Infinity)
   console.log(
     JSON.stringify({

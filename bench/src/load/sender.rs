@@ -141,7 +141,8 @@ impl Sender {
             to: self.group.clone().unwrap_or_else(|| users::name(to)),
             producer_id: message.producer_id,
             position: message.position,
-            kind: Kind::Data.into(),
+            // Data from a stranger would get no receipts.
+            kind: Kind::Text.into(),
             body,
             sent_at_ms: message.sent_at_ms,
             ttl_ms: 0,

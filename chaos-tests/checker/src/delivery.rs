@@ -17,6 +17,7 @@ pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
         .collect();
     violations.extend(check_no_duplicates(index));
     violations.extend(check_unique_refs(index));
+    violations.extend(check_same_ref(index));
     violations.extend(check_no_redelivery(index));
     violations.extend(check_no_loss(index));
     violations
@@ -42,36 +43,37 @@ fn check_was_sent(index: &HistoryIndex, delivery: &Delivery) -> Option<Violation
     None
 }
 
-/// Checks that each message has a single ref on each device, and that a client that keeps its
+/// Checks that each message has a single position on each device, and that a client that keeps its
 /// cursor receives each message only once.
 fn check_no_duplicates(index: &HistoryIndex) -> Vec<Violation> {
-    let mut refs: BTreeMap<(&Device, &MessageKey), MessageRef> = BTreeMap::new();
+    let mut positions: BTreeMap<(&Device, &MessageKey), MessageRef> = BTreeMap::new();
     let mut seen: BTreeSet<(ClientId, MessageRef)> = BTreeSet::new();
     let mut violations = Vec::new();
     for delivery in &index.deliveries {
-        let message_ref = delivery.message_ref;
-        let first_ref = *refs
+        let position = delivery.cursor;
+        let first = *positions
             .entry((&delivery.device, &delivery.message))
-            .or_insert(message_ref);
-        let is_repeat = !seen.insert((delivery.client, message_ref));
+            .or_insert(position);
+        let is_repeat = !seen.insert((delivery.client, position));
         let cursor = index.clients[&delivery.client].cursor;
         let is_behind_cursor = cursor.is_some_and(|cursor| {
-            cursor.incarnation == message_ref.incarnation && message_ref.seq <= cursor.seq
+            cursor.incarnation == position.incarnation && position.seq <= cursor.seq
         });
-        if first_ref != message_ref || is_repeat || is_behind_cursor {
+        if first != position || is_repeat || is_behind_cursor {
             violations.push(Violation::Duplicated {
                 message: delivery.message.clone(),
                 device: delivery.device.clone(),
-                first: first_ref,
-                second: message_ref,
+                first,
+                second: position,
             });
         }
     }
     violations
 }
 
-/// Checks that all responses and deliveries agree on which message each ref identifies. Refs
-/// without an incarnation are ambiguous and are ignored.
+/// Checks that all responses and deliveries agree on which message each of a sender's refs
+/// identifies, and all deliveries on which message each queue position holds. Refs without an
+/// incarnation are ambiguous and are ignored.
 fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
     let accepted_refs = index.messages.iter().flat_map(|(key, message)| {
         let refs = message
@@ -81,21 +83,30 @@ fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
                 SendOutcome::Accepted(message_ref) => Some((*time, *message_ref)),
                 SendOutcome::Rejected { .. } => None,
             });
-        refs.map(move |(time, message_ref)| (time, message_ref, key))
+        refs.map(move |(time, message_ref)| (time, message_ref, Some(&key.from.user), key))
     });
-    let delivered_refs = index.deliveries.iter();
-    let delivered_refs =
-        delivered_refs.map(|delivery| (delivery.time, delivery.message_ref, &delivery.message));
+    let delivered_refs = index.deliveries.iter().flat_map(|delivery| {
+        let Delivery { time, message, .. } = delivery;
+        [
+            (
+                *time,
+                delivery.message_ref,
+                Some(&message.from.user),
+                message,
+            ),
+            (*time, delivery.cursor, None, message),
+        ]
+    });
     let mut observations: Vec<_> = accepted_refs.chain(delivered_refs).collect();
-    observations.retain(|(_, message_ref, _)| message_ref.incarnation > 0);
+    observations.retain(|(_, message_ref, ..)| message_ref.incarnation > 0);
     observations.sort_unstable_by_key(|(time, ..)| *time);
-    let mut owners: BTreeMap<(&str, MessageRef), &MessageKey> = BTreeMap::new();
-    let mut reported: BTreeSet<(&str, MessageRef)> = BTreeSet::new();
+    let mut owners = BTreeMap::new();
+    let mut reported = BTreeSet::new();
     let mut violations = Vec::new();
-    for (_, message_ref, message) in observations {
-        let queue_position = (message.to.as_str(), message_ref);
-        let first = *owners.entry(queue_position).or_insert(message);
-        if first != message && reported.insert(queue_position) {
+    for (_, message_ref, sender, message) in observations {
+        let slot = (&message.to, sender, message_ref);
+        let first = *owners.entry(slot).or_insert(message);
+        if first != message && reported.insert(slot) {
             violations.push(Violation::SeqReused {
                 message: message.clone(),
                 first: first.clone(),
@@ -106,11 +117,23 @@ fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
     violations
 }
 
+/// Finds deliveries whose ref differs from the one that the sender received.
+fn check_same_ref(index: &HistoryIndex) -> impl Iterator<Item = Violation> + '_ {
+    index.deliveries.iter().filter_map(|delivery| {
+        let (_, accepted) = index.messages.get(&delivery.message)?.first_acceptance()?;
+        (accepted.seq != delivery.message_ref.seq).then(|| Violation::RefChanged {
+            message: delivery.message.clone(),
+            accepted,
+            delivered: delivery.message_ref,
+        })
+    })
+}
+
 /// Finds entries that were redelivered after their ack was committed.
 fn check_no_redelivery(index: &HistoryIndex) -> impl Iterator<Item = Violation> + '_ {
     let redelivered = |delivery: &&Delivery| {
         let started_at = index.clients[&delivery.client].started_at;
-        index.is_ack_committed(&delivery.device, delivery.message_ref, started_at)
+        index.is_ack_committed(&delivery.device, delivery.cursor, started_at)
     };
     let redelivered = index.deliveries.iter().filter(redelivered);
     redelivered.map(|delivery| Violation::Redelivered {
@@ -137,7 +160,7 @@ fn check_no_loss(index: &HistoryIndex) -> Vec<Violation> {
             let is_missing = device.user == key.to
                 && must_receive(message, lifecycle)
                 && !received_by.contains(device);
-            if is_missing && !was_evicted(index, message, device) {
+            if is_missing && !was_evicted(index, key, device) {
                 violations.push(missing_violation(key, device, !received_by.is_empty()));
             }
         }
@@ -163,9 +186,9 @@ fn must_receive(message: &Message, lifecycle: &DeviceLifecycle) -> bool {
 
 /// Whether the message was evicted from a full queue after another device received it, and `device`
 /// was notified of the skip.
-pub(super) fn was_evicted(index: &HistoryIndex, message: &Message, device: &Device) -> bool {
-    let acceptance = message.first_acceptance();
-    acceptance.is_some_and(|(_, message_ref)| index.was_evicted(device, message_ref))
+pub(super) fn was_evicted(index: &HistoryIndex, key: &MessageKey, device: &Device) -> bool {
+    let position = index.position(key);
+    position.is_some_and(|position| index.was_evicted(device, position))
 }
 
 fn missing_violation(key: &MessageKey, device: &Device, received_elsewhere: bool) -> Violation {

@@ -30,7 +30,8 @@ pub struct Device {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientId(pub u64);
 
-/// Identifies an entry in a user's queue.
+/// A position in a user's queue, or a message's ref. A ref is unique only among one sender's
+/// messages to one recipient.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MessageRef {
     /// The queue's incarnation; always 0 if the client does not expose it.
@@ -111,7 +112,7 @@ pub enum Event {
         to: String,
         /// The message id.
         id: String,
-        /// The message's ref in the queue.
+        /// The message's ref.
         message_ref: MessageRef,
     },
     /// A message was rejected.
@@ -131,7 +132,9 @@ pub enum Event {
     Delivered {
         /// The receiving client.
         client: ClientId,
-        /// The entry's ref in the queue.
+        /// The entry's position in the queue.
+        cursor: MessageRef,
+        /// The message's ref.
         message_ref: MessageRef,
         /// The sender's device.
         from: Device,
@@ -381,6 +384,7 @@ mod tests {
         let client = history.start_client(&device, Some(message_ref));
         let delivered = Event::Delivered {
             client,
+            cursor: message_ref,
             message_ref,
             from: device.clone(),
             id: "a".to_owned(),

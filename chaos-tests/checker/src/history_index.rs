@@ -18,6 +18,8 @@ pub(super) struct HistoryIndex {
     pub(super) devices: BTreeMap<Device, DeviceLifecycle>,
     pub(super) clients: BTreeMap<ClientId, Client>,
     pub(super) deliveries: Vec<Delivery>,
+    /// Queue positions of the delivered messages, by recipient and sender, then by ref.
+    positions: BTreeMap<(String, String), BTreeMap<MessageRef, MessageRef>>,
     /// Acks, by user.
     acks: BTreeMap<String, Vec<CursorUpdate>>,
     /// Requested acks, by device.
@@ -93,6 +95,7 @@ pub(super) struct Delivery {
     pub(super) client: ClientId,
     pub(super) device: Device,
     pub(super) message: MessageKey,
+    pub(super) cursor: MessageRef,
     pub(super) message_ref: MessageRef,
     pub(super) body: Digest,
 }
@@ -176,11 +179,12 @@ impl HistoryIndex {
             }
             Event::Delivered {
                 client,
+                cursor,
                 message_ref,
                 from,
                 id,
                 body,
-            } => self.add_delivery(time, *client, *message_ref, from, id, body),
+            } => self.add_delivery(time, *client, (*cursor, *message_ref), from, id, body),
             Event::Skipped {
                 client,
                 first,
@@ -273,16 +277,19 @@ impl HistoryIndex {
         &mut self,
         time: EventTime,
         client: ClientId,
-        message_ref: MessageRef,
+        (cursor, message_ref): (MessageRef, MessageRef),
         from: &Device,
         id: &str,
         body: &Digest,
     ) {
         let state = self.client_mut(client);
-        state.incoming.push((time, Incoming::Entry(message_ref)));
+        state.incoming.push((time, Incoming::Entry(cursor)));
         let device = state.device.clone();
         let first_delivery = self.first_delivery.entry(device.clone());
-        first_delivery.or_insert((time, message_ref));
+        first_delivery.or_insert((time, cursor));
+        let conversation = (device.user.clone(), from.user.clone());
+        let positions = self.positions.entry(conversation).or_default();
+        positions.entry(message_ref).or_insert(cursor);
         self.deliveries.push(Delivery {
             time,
             client,
@@ -292,6 +299,7 @@ impl HistoryIndex {
                 id: id.to_owned(),
             },
             device,
+            cursor,
             message_ref,
             body: body.clone(),
         });
@@ -333,6 +341,28 @@ impl HistoryIndex {
         });
     }
 
+    /// Returns the queue position of an accepted message, or `None` if no device received it.
+    pub(super) fn position(&self, key: &MessageKey) -> Option<MessageRef> {
+        let (is_exact, position) = self.position_bound(key)?;
+        is_exact.then_some(position)
+    }
+
+    /// Returns an upper bound on the queue position of an accepted message: its position or, if no
+    /// device received it, that of the sender's next message that was received.
+    pub(super) fn position_max(&self, key: &MessageKey) -> Option<MessageRef> {
+        self.position_bound(key).map(|(_, position)| position)
+    }
+
+    fn position_bound(&self, key: &MessageKey) -> Option<(bool, MessageRef)> {
+        let (_, message_ref) = self.messages.get(key)?.first_acceptance()?;
+        let positions = self
+            .positions
+            .get(&(key.to.clone(), key.from.user.clone()))?;
+        let (next_ref, position) = positions.range(message_ref..).next()?;
+        let is_same_queue = next_ref.incarnation == message_ref.incarnation;
+        is_same_queue.then_some((*next_ref == message_ref, *position))
+    }
+
     /// Returns the acks from all devices of a user.
     pub(super) fn acks(&self, user: &str) -> impl Iterator<Item = CursorUpdate> + '_ {
         self.acks.get(user).into_iter().flatten().copied()
@@ -343,17 +373,17 @@ impl HistoryIndex {
         &self,
         device: &Device,
         client: ClientId,
-        message_ref: MessageRef,
+        position: MessageRef,
         before: EventTime,
     ) -> bool {
         let mut requests = self.ack_requests.get(device).into_iter().flatten();
         requests.any(|(requester, ack)| {
-            *requester != client && ack.time < before && ack.covers(message_ref)
+            *requester != client && ack.time < before && ack.covers(position)
         })
     }
 
     /// Returns the highest ack requested by other clients of the device or, if there is none, the
-    /// ref just before the first entry that the device received.
+    /// position just before the first entry that the device received.
     pub(super) fn resume_point(
         &self,
         device: &Device,
@@ -365,12 +395,9 @@ impl HistoryIndex {
             requests.filter(|(requester, ack)| *requester != client && ack.time < before);
         let first = || {
             let first_delivery = self.first_delivery.get(device);
-            let (_, message_ref) = first_delivery.filter(|(time, _)| *time < before)?;
-            let seq = message_ref.seq.checked_sub(1)?;
-            Some(MessageRef {
-                seq,
-                ..*message_ref
-            })
+            let (_, position) = first_delivery.filter(|(time, _)| *time < before)?;
+            let seq = position.seq.checked_sub(1)?;
+            Some(MessageRef { seq, ..*position })
         };
         requests.map(|(_, ack)| ack.cursor).max().or_else(first)
     }
@@ -379,21 +406,21 @@ impl HistoryIndex {
     pub(super) fn is_ack_committed(
         &self,
         device: &Device,
-        message_ref: MessageRef,
+        position: MessageRef,
         before: EventTime,
     ) -> bool {
         let mut acks = self.committed_acks.get(device).into_iter().flatten();
-        acks.any(|ack| ack.time < before && ack.covers(message_ref))
+        acks.any(|ack| ack.time < before && ack.covers(position))
     }
 
     /// Whether a device is allowed to miss an entry because it was evicted. This requires that the
     /// device was notified, another device had already acked the entry, and enough messages were
     /// sent to fill the queue.
-    pub(super) fn was_evicted(&self, device: &Device, message_ref: MessageRef) -> bool {
+    pub(super) fn was_evicted(&self, device: &Device, position: MessageRef) -> bool {
         let Some(max) = self.queue_entries_max else {
             return false;
         };
-        let Some(reported_at) = self.skip_reported_at(device, message_ref) else {
+        let Some(reported_at) = self.skip_reported_at(device, position) else {
             return false;
         };
         let mut other_devices = self.ack_requests.iter().filter(|(other, _)| {
@@ -402,19 +429,19 @@ impl HistoryIndex {
         });
         let acked_elsewhere = other_devices.any(|(_, acks)| {
             let mut acks = acks.iter();
-            acks.any(|(_, ack)| ack.time < reported_at && ack.covers(message_ref))
+            acks.any(|(_, ack)| ack.time < reported_at && ack.covers(position))
         });
         // A sender reaches its quota when the queue is half full.
         acked_elsewhere && self.count_messages_before(&device.user, reported_at) >= max / 2
     }
 
-    fn skip_reported_at(&self, device: &Device, message_ref: MessageRef) -> Option<EventTime> {
+    fn skip_reported_at(&self, device: &Device, position: MessageRef) -> Option<EventTime> {
         let device_clients = self.clients.values().filter(|c| c.device == *device);
         let mut incoming = device_clients.flat_map(|client| &client.incoming);
         incoming.find_map(|(time, incoming)| match incoming {
             Incoming::Skipped(first, last) => {
-                let same_queue = first.incarnation == message_ref.incarnation;
-                let is_covered = same_queue && (first.seq..=*last).contains(&message_ref.seq);
+                let same_queue = first.incarnation == position.incarnation;
+                let is_covered = same_queue && (first.seq..=*last).contains(&position.seq);
                 is_covered.then_some(*time)
             }
             Incoming::Entry(_) => None,
@@ -493,7 +520,7 @@ impl Message {
 }
 
 impl CursorUpdate {
-    pub(super) fn covers(&self, message_ref: MessageRef) -> bool {
-        self.cursor.incarnation == message_ref.incarnation && self.cursor.seq >= message_ref.seq
+    pub(super) fn covers(&self, position: MessageRef) -> bool {
+        self.cursor.incarnation == position.incarnation && self.cursor.seq >= position.seq
     }
 }

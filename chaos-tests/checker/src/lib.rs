@@ -58,8 +58,8 @@ pub enum Violation {
         /// The device that missed the message.
         device: Device,
     },
-    /// Two messages were assigned the same ref in a queue, which means that the first message was
-    /// rolled back.
+    /// Two messages were assigned the same ref or queue position, which means that the first
+    /// message was rolled back.
     #[error(
         "message ref reused: {message} was assigned {message_ref}, which already belongs to {first}"
     )]
@@ -70,6 +70,16 @@ pub enum Violation {
         first: MessageKey,
         /// The ref that they share.
         message_ref: MessageRef,
+    },
+    /// The recipient and the sender were given different refs for a message.
+    #[error("ref changed: {message} was accepted as {accepted}, but delivered as {delivered}")]
+    RefChanged {
+        /// The message.
+        message: MessageKey,
+        /// The ref in the response.
+        accepted: MessageRef,
+        /// The ref in the delivery.
+        delivered: MessageRef,
     },
     /// A device received a message that no client sent.
     #[error("never sent: {device} received {message}")]
@@ -233,6 +243,7 @@ impl Violation {
             Self::Lost { message, .. }
             | Self::RemovedEarly { message, .. }
             | Self::SeqReused { message, .. }
+            | Self::RefChanged { message, .. }
             | Self::NeverSent { message, .. }
             | Self::DeliveredAfterRejection { message, .. }
             | Self::BodyChanged { message, .. }

@@ -13,7 +13,7 @@ pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
         .iter()
         .flat_map(|(client_id, client)| check_queue(index, *client_id, client))
         .collect();
-    let refs = first_refs(index);
+    let refs = first_positions(index);
     for client in index.clients.values() {
         for conversation in conversations(index, client) {
             violations.extend(check_accept_order(index, &conversation));
@@ -44,7 +44,7 @@ fn check_queue(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Ve
     let mut last = client.cursor;
     for (time, incoming) in &client.incoming {
         let (first, end) = match *incoming {
-            Incoming::Entry(message_ref) => (message_ref, message_ref),
+            Incoming::Entry(position) => (position, position),
             Incoming::Skipped(first, seq) => (first, MessageRef { seq, ..first }),
         };
         if last.is_none()
@@ -90,14 +90,14 @@ fn check_successor(device: &Device, first: MessageRef, second: MessageRef) -> Op
     })
 }
 
-/// Returns the first ref of each message, by device.
-fn first_refs(index: &HistoryIndex) -> BTreeMap<&Device, BTreeMap<&MessageKey, MessageRef>> {
+/// Returns the first queue position of each message, by device.
+fn first_positions(index: &HistoryIndex) -> BTreeMap<&Device, BTreeMap<&MessageKey, MessageRef>> {
     let mut refs: BTreeMap<&Device, BTreeMap<&MessageKey, MessageRef>> = BTreeMap::new();
     for delivery in &index.deliveries {
         refs.entry(&delivery.device)
             .or_default()
             .entry(&delivery.message)
-            .or_insert(delivery.message_ref);
+            .or_insert(delivery.cursor);
     }
     refs
 }
@@ -150,9 +150,7 @@ fn check_delivery_order(
     );
     let missing = conversation[first..=last].iter().filter(|key| {
         let message = &index.messages[**key];
-        !was_received(key)
-            && !may_be_missing(message)
-            && !delivery::was_evicted(index, message, device)
+        !was_received(key) && !may_be_missing(message) && !delivery::was_evicted(index, key, device)
     });
     violations.extend(missing.map(|&key| Violation::Gap {
         message: key.clone(),

@@ -40,10 +40,11 @@ fn has_cause(
     let Some(message) = index.messages.get(key) else {
         return false;
     };
-    let Some((_, message_ref)) = message.first_acceptance() else {
+    if message.first_acceptance().is_none() {
         return false;
-    };
-    let is_earlier_cause = |mark: CursorUpdate| mark.time < time && mark.covers(message_ref);
+    }
+    let position = index.position(key);
+    let is_earlier_cause = |mark: CursorUpdate| mark.time < time && covers(mark, position);
     match status {
         DeliveryStatus::Accepted => true,
         DeliveryStatus::Delivered => index.acks(&key.to).any(is_earlier_cause),
@@ -51,22 +52,17 @@ fn has_cause(
             .read_marks(&key.to, &key.from.user)
             .any(is_earlier_cause),
         DeliveryStatus::Expired => {
-            message.may_have_expired(time.at_us)
-                && !acked_before_expiry(index, key, message, message_ref)
+            message.may_have_expired(time.at_us) && !acked_before_expiry(index, key, message)
         }
     }
 }
 
 /// Whether an ack was committed before the message could expire.
-fn acked_before_expiry(
-    index: &HistoryIndex,
-    key: &MessageKey,
-    message: &Message,
-    message_ref: MessageRef,
-) -> bool {
+fn acked_before_expiry(index: &HistoryIndex, key: &MessageKey, message: &Message) -> bool {
+    let position = index.position_max(key);
     let mut acks = index.acks(&key.to);
     acks.any(|ack| {
-        ack.committed && ack.covers(message_ref) && !message.may_have_expired(ack.time.at_us)
+        ack.committed && covers(ack, position) && !message.may_have_expired(ack.time.at_us)
     })
 }
 
@@ -108,14 +104,14 @@ fn check_complete(index: &HistoryIndex, client_id: ClientId, client: &Client) ->
     }
     let mut violations = Vec::new();
     for key in &client.sent {
-        let Some((_, message_ref)) = index.messages[key].first_acceptance() else {
+        if index.messages[key].first_acceptance().is_none() {
             continue;
-        };
+        }
         let reported_status = highest_status
             .get(key)
             .copied()
             .unwrap_or(DeliveryStatus::Accepted);
-        let expected = expected_status(index, key, message_ref, settled_at);
+        let expected = expected_status(index, key, settled_at);
         if reported_status < expected {
             violations.push(Violation::ReceiptMissing {
                 message: key.clone(),
@@ -130,20 +126,24 @@ fn check_complete(index: &HistoryIndex, client_id: ClientId, client: &Client) ->
 fn expected_status(
     index: &HistoryIndex,
     key: &MessageKey,
-    message_ref: MessageRef,
     settled_at: EventTime,
 ) -> DeliveryStatus {
+    let position = index.position_max(key);
     let is_committed =
-        |mark: CursorUpdate| mark.committed && mark.time < settled_at && mark.covers(message_ref);
+        |mark: CursorUpdate| mark.committed && mark.time < settled_at && covers(mark, position);
     if index.read_marks(&key.to, &key.from.user).any(is_committed) {
         DeliveryStatus::Read
     } else if index.acks(&key.to).any(is_committed) {
         DeliveryStatus::Delivered
     } else if index.messages[key].may_have_expired(settled_at.at_us)
-        && !index.acks(&key.to).any(|mark| mark.covers(message_ref))
+        && !index.acks(&key.to).any(|mark| covers(mark, position))
     {
         DeliveryStatus::Expired
     } else {
         DeliveryStatus::Accepted
     }
+}
+
+fn covers(mark: CursorUpdate, position: Option<MessageRef>) -> bool {
+    position.is_some_and(|position| mark.covers(position))
 }

@@ -27,6 +27,11 @@ fn entry_ref(seq: u64) -> MessageRef {
     }
 }
 
+/// Returns the ref of the message at `seq`. Refs are unrelated to queue positions.
+fn message_ref(seq: u64) -> MessageRef {
+    entry_ref(1_000_000 + 256 * seq)
+}
+
 fn key(id: &str) -> MessageKey {
     MessageKey {
         from: device(ANN, 1),
@@ -100,7 +105,7 @@ impl HistoryBuilder {
             client: SENDER,
             to: BOB.to_owned(),
             id: id.to_owned(),
-            message_ref: entry_ref(seq),
+            message_ref: message_ref(seq),
         })
     }
 
@@ -121,7 +126,8 @@ impl HistoryBuilder {
     fn delivered_body(&mut self, client: ClientId, id: &str, seq: u64, body: &str) -> &mut Self {
         self.add(Event::Delivered {
             client,
-            message_ref: entry_ref(seq),
+            cursor: entry_ref(seq),
+            message_ref: message_ref(seq),
             from: device(ANN, 1),
             id: id.to_owned(),
             body: Digest::of(body.as_bytes()),
@@ -362,7 +368,12 @@ fn detects_duplicates() {
     };
     let mut second_entry = one_delivered_message();
     second_entry.delivered(FIRST_RECEIVER, "a", 2).finish();
-    assert_eq!(second_entry.check(), [duplicated(1, 2)]);
+    let changed = Violation::RefChanged {
+        message: key("a"),
+        accepted: message_ref(1),
+        delivered: message_ref(2),
+    };
+    assert_eq!(second_entry.check(), [duplicated(1, 2), changed]);
 
     let mut same_entry = one_delivered_message();
     same_entry.delivered(FIRST_RECEIVER, "a", 1).finish();
@@ -553,13 +564,13 @@ fn detects_conflicting_responses() {
     let conflict = |second: &str| {
         [Violation::ConflictingResponses {
             message: key("a"),
-            first: "accepted at 1:1".to_owned(),
+            first: "accepted at 1:1000256".to_owned(),
             second: second.to_owned(),
         }]
     };
     let mut two_refs = one_delivered_message();
     two_refs.accepted("a", 2).finish();
-    assert_eq!(two_refs.check(), conflict("accepted at 1:2"));
+    assert_eq!(two_refs.check(), conflict("accepted at 1:1000512"));
 
     let mut rejected = HistoryBuilder::new();
     rejected.send(&["a"]).accepted("a", 1);
@@ -699,7 +710,7 @@ fn detects_reused_message_ref() {
     let reused = |message, first| Violation::SeqReused {
         message: key(message),
         first: key(first),
-        message_ref: entry_ref(1),
+        message_ref: message_ref(1),
     };
     let mut responses = HistoryBuilder::new();
     responses.send(&["a"]).accepted("a", 1);
@@ -710,6 +721,48 @@ fn detects_reused_message_ref() {
     delivered.send(&["a", "b"]).accepted("a", 1);
     delivered.delivered(FIRST_RECEIVER, "b", 1);
     assert!(delivered.check().contains(&reused("b", "a")));
+}
+
+#[test]
+fn senders_may_share_a_ref_but_not_a_queue_position() {
+    let violations = |seq| {
+        let (client, from) = (ClientId(9), device("+15550003", 1));
+        let (id, body) = ("a".to_owned(), Digest::of(b"a"));
+        let mut history = one_delivered_message();
+        history.start_client(client, from.clone(), None);
+        history.add(Event::Sent {
+            client,
+            to: BOB.to_owned(),
+            id: id.clone(),
+            body: body.clone(),
+            ttl_ms: None,
+        });
+        history.add(Event::Delivered {
+            client: FIRST_RECEIVER,
+            cursor: entry_ref(seq),
+            message_ref: message_ref(1),
+            from,
+            id,
+            body,
+        });
+        history.check()
+    };
+    assert_eq!(violations(2), []);
+    let is_reuse = |violation: &Violation| matches!(violation, Violation::SeqReused { .. });
+    assert!(violations(1).iter().any(is_reuse));
+}
+
+#[test]
+fn detects_different_refs_for_sender_and_recipient() {
+    let mut history = HistoryBuilder::new();
+    history.send(&["a"]).accepted("a", 2);
+    history.delivered(FIRST_RECEIVER, "a", 1);
+    let violation = Violation::RefChanged {
+        message: key("a"),
+        accepted: message_ref(2),
+        delivered: message_ref(1),
+    };
+    assert_eq!(history.check(), [violation]);
 }
 
 /// An ack or a read mark is committed, but the waiting sender is not notified.
@@ -744,6 +797,7 @@ fn detects_status_regression() {
     history.send_with_ttl("a", Some(1)).accepted("a", 1);
     history
         .wait_ms(10)
+        .delivered(FIRST_RECEIVER, "a", 1)
         .acked(FIRST_RECEIVER, 1)
         .read(FIRST_RECEIVER, 1);
     history

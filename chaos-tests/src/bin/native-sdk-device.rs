@@ -81,6 +81,7 @@ fn describe(message: Message) -> Value {
         "id": message.id,
         "text": message.text,
         "message_ref": message.message_ref,
+        "queue_position": message.queue_position,
         "status": status.map(|name| json!({ "type": name, "code": code })),
     })
 }

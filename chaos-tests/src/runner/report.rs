@@ -382,28 +382,18 @@ fn is_related(event: &Event, subject: Subject<'_>, devices: &BTreeMap<ClientId, 
             *id == key.id && *from == key.from && to == Some(&key.to)
         }
         (
-            Event::Delivered {
-                client,
-                message_ref,
-                ..
-            }
+            Event::Delivered { client, cursor, .. }
             | Event::Skipped {
                 client,
-                first: message_ref,
+                first: cursor,
                 ..
             }
-            | Event::AckCalled {
-                client,
-                cursor: message_ref,
-            }
-            | Event::AckCommitted {
-                client,
-                cursor: message_ref,
-            },
+            | Event::AckCalled { client, cursor }
+            | Event::AckCommitted { client, cursor },
             Subject::Entry(device, target),
         ) => {
-            let is_near = message_ref.incarnation == target.incarnation
-                && message_ref.seq.abs_diff(target.seq) <= CONTEXT_SEQS;
+            let is_near = cursor.incarnation == target.incarnation
+                && cursor.seq.abs_diff(target.seq) <= CONTEXT_SEQS;
             is_near && devices.get(client) == Some(&device)
         }
         _ => false,
@@ -464,6 +454,10 @@ mod tests {
         }
         events.push(Event::Delivered {
             client: ClientId(3),
+            cursor: MessageRef {
+                incarnation: 1,
+                seq: 2,
+            },
             message_ref: MessageRef {
                 incarnation: 1,
                 seq: 2,

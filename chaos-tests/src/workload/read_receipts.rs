@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use roost_client::{Credentials, Incoming, Status};
+use roost_client::{Credentials, Cursor, Incoming, Status};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -59,11 +59,11 @@ impl ReadReceiptWorkload<'_> {
                 .message_ref
                 .with_context(|| format!("{id} was rejected"))?;
             while let Some(incoming) = self.next_incoming(&reader).await? {
-                let cursor = incoming.cursor();
-                if matches!(incoming, Incoming::Delivery(_)) && cursor >= message_ref {
-                    reader.ack(cursor, self.timeout).await?;
-                    let from = &self.sender.user;
-                    reader.mark_read(from, cursor, self.timeout).await?;
+                if let Incoming::Delivery(delivery) = incoming
+                    && delivery.envelope.message_ref.map(Cursor::from) >= Some(message_ref)
+                {
+                    reader.ack(delivery.cursor(), self.timeout).await?;
+                    reader.mark_read(&delivery, self.timeout).await?;
                     break;
                 }
             }

@@ -302,7 +302,7 @@ impl Session {
                 requests.push(Request::Read(v1::ReadMark {
                     from: chat.id,
                     up_to: Some(up_to.into()),
-                    message_ref: position.group_ref.map(Into::into),
+                    message_ref: position.message_ref.map(Into::into),
                 }));
             }
         }

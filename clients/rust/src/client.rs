@@ -16,7 +16,7 @@ use crate::acks::AckTarget;
 use crate::connection::{Connection, Dialer};
 use crate::driver::{CallerChannels, Command, ConnectMode, Driver, SessionState};
 use crate::error::{ConnectionState, Error};
-use crate::message::{Cursor, Event, Incoming, MessageSource, Outgoing, Receipt, SendResult};
+use crate::message::{Cursor, Event, Incoming, Outgoing, ReadPosition, Receipt, SendResult};
 use crate::options::{Options, SendOptions};
 use crate::pending_limits::PendingLimiter;
 use crate::streams::{Entries, EphemeralEvents, Events, Receipts};
@@ -404,8 +404,8 @@ impl Client {
         self.await_reply(receiver).await
     }
 
-    /// Marks all messages from the user or group `from` as read, up to `up_to`. The read mark is
-    /// sent once those entries have been acknowledged and the acknowledgment is committed. This
+    /// Marks a chat as read up to a message, usually a [`&Delivery`](crate::Delivery). The read
+    /// mark is sent once that entry has been acknowledged and the acknowledgment is committed. This
     /// call returns once the read mark is committed.
     ///
     /// # Errors
@@ -414,17 +414,13 @@ impl Client {
     ///   conversations.
     /// - The [termination reason](Self#termination), such as [`Error::Unauthenticated`] or
     ///   [`Error::Displaced`], if the client has terminated.
-    pub async fn mark_read(
-        &self,
-        from: impl Into<MessageSource>,
-        up_to: Cursor,
-    ) -> Result<Cursor, Error> {
-        let from = from.into();
+    pub async fn mark_read(&self, position: impl Into<ReadPosition>) -> Result<Cursor, Error> {
+        let position = position.into();
         let permit = self
-            .acquire_unless_terminated(self.read_mark_limit.acquire(&from.from))
+            .acquire_unless_terminated(self.read_mark_limit.acquire(&position.chat))
             .await?;
         let (reply, receiver) = oneshot::channel();
-        self.send_command(Command::MarkRead(from, up_to, reply, permit))
+        self.send_command(Command::MarkRead(position, reply, permit))
             .await?;
         self.await_reply(receiver).await
     }

@@ -15,7 +15,7 @@ use crate::acks::{self, AckTarget};
 use crate::backoff::Backoff;
 use crate::connection::{Connection, Dialer, Failure, failure_from_goodbye, failure_from_status};
 use crate::error::{ConnectionState, Error};
-use crate::message::{Cursor, Event, Incoming, MessageSource, Outgoing, Receipt, SendResult};
+use crate::message::{Cursor, Event, Incoming, Outgoing, ReadPosition, Receipt, SendResult};
 use crate::options::Options;
 use crate::pending_limits::Permit;
 use crate::state_machine::{Effect, State};
@@ -30,7 +30,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) enum Command {
     Send(Outgoing, send_queue::Reply, Permit),
-    MarkRead(MessageSource, Cursor, read_marks::Reply, Permit),
+    MarkRead(ReadPosition, read_marks::Reply, Permit),
     WaitStatus(SendResult, Status, receipts::Reply, Permit),
     WaitAcked(Cursor, acks::Reply, OwnedSemaphorePermit),
     Ephemeral(v1::EphemeralEvent),
@@ -436,8 +436,8 @@ impl Driver {
             Command::Send(message, reply, permit) => {
                 self.state.pipeline.push(message, reply, permit);
             }
-            Command::MarkRead(from, up_to, reply, permit) => {
-                self.state.read_marks.push(from, up_to, reply, permit);
+            Command::MarkRead(position, reply, permit) => {
+                self.state.read_marks.push(position, reply, permit);
                 self.state
                     .read_marks
                     .rewind(&self.caller.requested_acks.borrow().rewind);

@@ -64,7 +64,7 @@ pub use credentials::{Credentials, CredentialsError, NewDevice};
 pub use display_names::sanitize_display_name;
 pub use error::{ConnectionState, Error, ServerError};
 pub use message::{
-    AcceptedMessage, Cursor, Delivery, Event, Incoming, LOST_RANGE_MIN, MessageSource, Receipt,
+    AcceptedMessage, Cursor, Delivery, Event, Incoming, LOST_RANGE_MIN, ReadPosition, Receipt,
     SendResult, message_file, message_text, notice_text, role_name,
 };
 pub use options::{AttachOptions, Options, SendOptions};

@@ -8,7 +8,7 @@ use roost_api::v1::{self, Kind, Status};
 use crate::error::ServerError;
 use crate::suspend_aware_clock::Moment;
 
-/// A position in a user's queue, ordered by incarnation, then by `seq`.
+/// A position in a user's queue, or a message ref. Ordered by incarnation, then by `seq`.
 #[derive(
     Clone,
     Copy,
@@ -56,8 +56,8 @@ pub struct SendResult {
     pub to: String,
     /// `Accepted`, `Delivered`, `Read`, `Expired` or `Rejected`.
     pub status: Status,
-    /// Position of the message in the recipient's queue, if it was accepted. [`Receipt`]s refer to
-    /// its `seq`.
+    /// The message's ref, if it was accepted. [`Receipt`]s refer to its `seq`, which is unrelated
+    /// to the recipient's queue.
     pub message_ref: Option<Cursor>,
     /// The error, if the message was rejected. Its code is usually one of:
     ///
@@ -142,8 +142,7 @@ pub enum Incoming {
     /// A message to this user.
     Delivery(Delivery),
     /// A message sent by another device of this user. `envelope.to` is its recipient, and
-    /// `envelope.message_ref` is its position in the recipient's queue, to which [`Receipt`]s
-    /// refer.
+    /// [`Receipt`]s refer to `envelope.message_ref`.
     Copy(Delivery),
     /// A system message about the user's account. `envelope.body` is an encoded [`v1::Notice`].
     Notice(Delivery),
@@ -196,55 +195,32 @@ impl Incoming {
 pub struct Delivery {
     /// The queue's incarnation.
     pub incarnation: u64,
-    /// The entry's sequence number in the queue.
+    /// The entry's sequence number in the queue. Replies and receipts use `envelope.message_ref`
+    /// instead.
     pub seq: u64,
-    /// The message.
+    /// The message. The server vouches for its `accepted_ms`, whereas the sender chooses
+    /// `sent_at_ms`.
     pub envelope: v1::Envelope,
 }
 
-/// The origin of incoming messages: a user or a group.
+/// The last message that the user has read in a chat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MessageSource {
-    pub(crate) from: String,
-    /// For a group, the message ref of the last message.
-    pub(crate) message_ref: Option<Cursor>,
+pub struct ReadPosition {
+    /// The sender's user id, or the group's address.
+    pub chat: String,
+    /// The message's `Envelope.message_ref`.
+    pub message_ref: Option<Cursor>,
+    /// The cursor of the message's entry, or a later one.
+    pub up_to: Cursor,
 }
 
-impl MessageSource {
-    /// Returns the user id or group address.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        &self.from
-    }
-}
-
-impl From<&str> for MessageSource {
-    /// Creates a source from a user id.
-    fn from(user: &str) -> Self {
-        user.to_owned().into()
-    }
-}
-
-impl From<String> for MessageSource {
-    /// Creates a source from a user id.
-    fn from(user: String) -> Self {
+impl From<&Delivery> for ReadPosition {
+    fn from(delivery: &Delivery) -> Self {
+        let v1::Envelope { from, group, .. } = &delivery.envelope;
         Self {
-            from: user,
-            message_ref: None,
-        }
-    }
-}
-
-impl From<&v1::Envelope> for MessageSource {
-    /// Uses the group that the message was sent to, or otherwise its sender.
-    fn from(envelope: &v1::Envelope) -> Self {
-        if envelope.group.is_empty() {
-            envelope.from.clone().into()
-        } else {
-            Self {
-                from: envelope.group.clone(),
-                message_ref: envelope.message_ref.map(Cursor::from),
-            }
+            chat: if group.is_empty() { from } else { group }.clone(),
+            message_ref: delivery.envelope.message_ref.map(Cursor::from),
+            up_to: delivery.cursor(),
         }
     }
 }
@@ -429,7 +405,7 @@ pub struct Receipt {
     pub peer: String,
     /// `Delivered`, `Read` or `Expired`.
     pub status: Status,
-    /// Incarnation of the peer's queue that the seqs refer to.
+    /// Incarnation of the message refs that the seqs belong to.
     pub incarnation: u64,
     /// Watermark: covers every accepted message up to and including this seq, except those already
     /// reported as expired.

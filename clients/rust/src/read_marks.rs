@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::backoff::Backoff;
 use crate::error::{Error, ServerError};
 use crate::inbox::Rewind;
-use crate::message::{Cursor, MessageSource};
+use crate::message::{Cursor, ReadPosition};
 use crate::pending_limits::Permit;
 
 pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
@@ -26,7 +26,6 @@ pub(crate) struct ReadMarks {
 #[derive(Debug)]
 struct PendingMark {
     up_to: Cursor,
-    /// See [`MessageSource::message_ref`].
     message_ref: Option<Cursor>,
     reply: Reply,
     _permit: Permit,
@@ -73,16 +72,10 @@ impl ReadMarks {
         }
     }
 
-    pub(crate) fn push(
-        &mut self,
-        from: MessageSource,
-        up_to: Cursor,
-        reply: Reply,
-        permit: Permit,
-    ) {
+    pub(crate) fn push(&mut self, position: ReadPosition, reply: Reply, permit: Permit) {
         let backoff = self.backoff;
         self.conversations
-            .entry(from.from)
+            .entry(position.chat)
             .or_insert_with(|| Conversation {
                 in_flight: None,
                 not_before: None,
@@ -91,8 +84,8 @@ impl ReadMarks {
             })
             .pending
             .push(PendingMark {
-                up_to,
-                message_ref: from.message_ref,
+                up_to: position.up_to,
+                message_ref: position.message_ref,
                 reply,
                 _permit: permit,
             });
@@ -161,10 +154,14 @@ impl ReadMarks {
         if rewind.is_empty() {
             return;
         }
-        let conversations = self.conversations.values_mut();
-        let marks = conversations.flat_map(|conversation| &mut conversation.pending);
-        for mark in marks.filter(|mark| rewind.has_discarded(mark.up_to)) {
-            (mark.up_to, mark.message_ref) = (rewind.to, None);
+        for (chat, conversation) in &mut self.conversations {
+            let marks = conversation.pending.iter_mut();
+            for mark in marks.filter(|mark| rewind.has_discarded(mark.up_to)) {
+                mark.up_to = rewind.to;
+                // A discarded ref could cover a group's new messages. In a direct chat, it is lower
+                // than all new refs.
+                mark.message_ref.take_if(|_| chat.starts_with("group."));
+            }
         }
     }
 

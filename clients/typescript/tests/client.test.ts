@@ -28,6 +28,7 @@ import { openIndexedDb } from '../src/indexeddb.js'
 import { singleProcessElection, type TabMessage } from '../src/tab_leader.js'
 import {
   BOB,
+  cursor,
   entry,
   MockServer,
   type MockSocket,
@@ -104,7 +105,7 @@ const FAILURES: Record<string, (socket: MockSocket) => void> = {
     socket.emit({ case: 'goodbye', value: { error: { code: Code.UNAVAILABLE, retryable: true } } }),
   'sends a malformed frame': (socket) => socket.onmessage?.({ data: new Uint8Array([0x1a, 0xff]) }),
   'rejects an acknowledgement': (socket) =>
-    socket.emit({ case: 'ack', value: { cursor: messageRef(1n), error: { retryable: true } } }),
+    socket.emit({ case: 'ack', value: { cursor: cursor(1n), error: { retryable: true } } }),
 }
 
 for (const [name, fail] of Object.entries(FAILURES)) {
@@ -197,7 +198,7 @@ test('a read mark is sent only after the acknowledgement is committed', async (t
   await roost.markRead(BOB)
   socket.emit({ case: 'receipts', value: {} })
   assert.equal((await socket.received.next()).case, 'receiptAck')
-  socket.emit({ case: 'ack', value: { cursor: messageRef(1n) } })
+  socket.emit({ case: 'ack', value: { cursor: cursor(1n) } })
   const readMark = await socket.received.next()
   assert.ok(readMark.case === 'read')
   assert.deepEqual([readMark.value.from, readMark.value.upTo?.seq], [BOB, 1n])

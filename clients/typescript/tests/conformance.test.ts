@@ -13,10 +13,12 @@ import { Code, type Send, Status } from '../src/gen/roost/v1/messaging_pb.js'
 import { actOnChat, checkChat, toEnvelope } from './conformance_store_steps.js'
 import {
   BOB,
+  cursor,
   entry,
   MockServer,
   type MockSocket,
   messageRef,
+  REF_BASE,
   signedUpStore,
 } from './mock_server.js'
 
@@ -29,11 +31,11 @@ const parseError = (arg = '') => ({
   retryable: Code[arg as keyof typeof Code] >= Code.OVERLOADED,
 })
 const parseSeqs = (args: string[]) => args.filter((arg) => /^\d+$/.test(arg)).map(BigInt)
-const parseRanges = (args: string[], name: string) =>
+const parseRanges = (args: string[], name: string, base = 0n) =>
   args
     .map((arg) => arg.split(/[:-]/))
     .flatMap(([prefix, first = '', last = '']) =>
-      prefix === name ? [{ first: BigInt(first), last: BigInt(last) }] : [],
+      prefix === name ? [{ first: base + BigInt(first), last: base + BigInt(last) }] : [],
     )
 
 class ModelServer {
@@ -42,6 +44,8 @@ class ModelServer {
   #chat = BOB
   #isConnected = true
   #readMark?: bigint
+  /** The refs of incoming messages, by seq. */
+  readonly #refs = new Map<bigint | undefined, bigint | undefined>()
   readonly #restores: { id: bigint }[] = []
   #timeMs = 9_000_000n
   #revision = 0n
@@ -91,7 +95,7 @@ class ModelServer {
       case 'welcome':
         this.#timeMs = parseSeqs(args)[0] ?? this.#timeMs
         this.socket = await this.server.welcome(this.#timeMs, {
-          cursor: messageRef(this.#acknowledged.seq),
+          cursor: cursor(this.#acknowledged.seq),
           dedupWindowMs: 1_000_000n,
           restores: this.#restores,
         })
@@ -110,9 +114,9 @@ class ModelServer {
         return
       case 'receipt': {
         const coverage = {
-          upToSeq: parseSeqs(args)[0],
-          ranges: parseRanges(args, 'exactly'),
-          lost: parseRanges(args, 'lost'),
+          upToSeq: parseSeqs(args).map((seq) => REF_BASE + seq)[0],
+          ranges: parseRanges(args, 'exactly', REF_BASE),
+          lost: parseRanges(args, 'lost', REF_BASE),
         }
         const receipt = {
           revision: ++this.#revision,
@@ -137,7 +141,9 @@ class ModelServer {
     if (this.#isConnected) await this.settle()
     if (verb === 'chat') this.#chat = first
     else if (verb === 'incoming' || verb === 'notice') {
-      const entries = [{ seq: BigInt(first), envelope: toEnvelope(this.#chat, verb, args) }]
+      const envelope = toEnvelope(this.#chat, verb, args)
+      const entries = [{ seq: BigInt(first), envelope }]
+      this.#refs.set(BigInt(first), envelope.messageRef?.seq)
       this.socket.emit({ case: 'entries', value: { incarnation: 1n, entries } })
       await this.step(['acknowledged', first])
     } else if (verb === 'marked') assert.equal(String(this.#readMark ?? '-'), first)
@@ -166,7 +172,7 @@ class ModelServer {
     const latestMs = this.#timeMs + AHEAD_MAX_MS
     this.#lastAttempts.set(name, send)
     assert.equal(new TextDecoder().decode(send.body), body)
-    assert.equal(send.relatesTo?.messageRef?.seq.toString(), target)
+    assert.equal(send.relatesTo?.messageRef?.seq, target && REF_BASE + BigInt(target))
     assert.equal(send.position, (this.#producers.get(send.producerId) ?? 0n) + positionOffset)
     assert.equal(send.id, previousAttempt.id)
     assert.deepEqual(send.excluded, excluded)
@@ -198,6 +204,7 @@ class ModelServer {
     }
     if (frame.case === 'read') {
       const { from, upTo } = frame.value
+      assert.equal(frame.value.messageRef?.seq, this.#refs.get(upTo?.seq))
       this.#readMark = upTo?.seq
       this.socket.emit({ case: 'read', value: { from, upTo } })
     }

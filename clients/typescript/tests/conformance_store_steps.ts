@@ -11,7 +11,7 @@ import {
   NoticeSchema,
   Relation,
 } from '../src/gen/roost/v1/messaging_pb.js'
-import { account, entry, messageRef } from './mock_server.js'
+import { account, cursor, entry, messageRef } from './mock_server.js'
 
 type Envelope = MessageInitShape<typeof EnvelopeSchema>
 
@@ -33,6 +33,7 @@ export function toEnvelope(chat: string, verb: string, [seq = '', ...args]: stri
     const relation = Relation[name.toUpperCase() as keyof typeof Relation]
     if (name === 'id') envelope.id = value
     else if (name === 'ref') envelope.messageRef = messageRef(BigInt(value))
+    else if (name === 'sent') envelope.sentAtMs = BigInt(value)
     else if (name === 'kind') envelope.kind = Number(value)
     else if (name === 'redacted') envelope.isRedacted = true
     else envelope.relatesTo = { relation, author: value, messageRef: messageRef(BigInt(target)) }
@@ -97,7 +98,7 @@ function toNotice(chat: string, [type = '', arg = '', user]: string[]): Envelope
   const notice = create(NoticeSchema, {
     notice:
       type === 'read'
-        ? { case: 'read', value: { from: chat, upTo: messageRef(BigInt(arg)) } }
+        ? { case: 'read', value: { from: chat, upTo: cursor(BigInt(arg)) } }
         : { case: 'groupChanged', value: { group: chat, by: arg, [type]: [user] } },
   })
   return { kind: Kind.NOTICE, body: toBinary(NoticeSchema, notice) }

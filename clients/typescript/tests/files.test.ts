@@ -255,6 +255,7 @@ async function receive(id: string, size: number, type = 'image/jpeg'): Promise<v
     from: ANN,
     device: 2,
     to: BOB,
+    messageRef: { incarnation: 1n, seq: 700n },
     kind: Kind.FILE,
     body: toBinary(FileSchema, file),
   })

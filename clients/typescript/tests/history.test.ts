@@ -228,7 +228,7 @@ test('a reply to an impossible ref does not block the transfer', async () => {
   const relatesTo = {
     relation: Relation.REPLY,
     author: BOB,
-    messageRef: messageRef(2n ** 64n - 1n),
+    messageRef: { incarnation: 1n, seq: 2n ** 64n - 1n },
   }
   await deliver({ ...entry(2n).envelope, relatesTo })
   assert.equal((await transfer('qr'))[0].state, 'done')

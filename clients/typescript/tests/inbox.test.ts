@@ -15,6 +15,7 @@ import {
   setMetadata,
 } from '../src/core/store.js'
 import {
+  CursorSchema,
   EntriesSchema,
   type Envelope,
   EnvelopeSchema,
@@ -51,8 +52,14 @@ const text = (text: string, fields: Fields = {}): Envelope =>
     ...fields,
   })
 
+/** Applies entries from the seq `first` on. A message's ref defaults to its seq plus 100. */
 async function receive(first: number, ...envelopes: Envelope[]): Promise<void> {
-  const entries = envelopes.map((envelope, index) => ({ seq: BigInt(first + index), envelope }))
+  const entries = envelopes.map((envelope, index) => {
+    const seq = BigInt(first + index)
+    if (envelope.kind !== Kind.NOTICE)
+      envelope.messageRef ??= create(CursorSchema, { incarnation: 1n, seq: seq + 100n })
+    return { seq, envelope }
+  })
   await store.write((tx) =>
     applyEntries(tx, account, create(EntriesSchema, { incarnation: 1n, entries }), 1_000),
   )
@@ -185,8 +192,8 @@ test('edits, reactions and deletions apply to the message they refer to', async 
   await send('my own', 'id', 1)
   await receive(
     3,
-    text('good morning', { relatesTo: relatesTo(Relation.EDIT, BOB, 1n) }),
-    text('', { relatesTo: relatesTo(Relation.DELETION, BOB, 2n) }),
+    text('good morning', { relatesTo: relatesTo(Relation.EDIT, BOB, 101n) }),
+    text('', { relatesTo: relatesTo(Relation.DELETION, BOB, 102n) }),
     text('👍', { relatesTo: relatesTo(Relation.REACTION, ANN, 1n) }),
   )
   assert.deepEqual(await transcript(BOB), ['good morning', 'deleted', 'my own'])

@@ -19,7 +19,11 @@ import { singleProcessElection } from '../src/tab_leader.js'
 export const BOB = 'bob'
 export const account = { user: 'ann', device: 1, key: new Uint8Array(32), deviceName: 'browser' }
 
-export const messageRef = (seq: bigint) => ({ incarnation: 1n, seq })
+/** The offset that makes message refs differ from every queue position. */
+export const REF_BASE = 460_000_000_000_000n
+
+export const cursor = (seq: bigint) => ({ incarnation: 1n, seq })
+export const messageRef = (number: bigint) => cursor(REF_BASE + number)
 
 /** Returns a queue entry from Bob whose text is the seq. */
 export const entry = (seq: bigint) => ({
@@ -30,6 +34,7 @@ export const entry = (seq: bigint) => ({
     kind: Kind.TEXT,
     body: new TextEncoder().encode(`${seq}`),
     sentAtMs: 9_000_000n,
+    messageRef: messageRef(seq),
   },
 })
 
@@ -100,7 +105,7 @@ export class MockServer {
       case: 'welcome',
       value: create(WelcomeSchema, {
         serverTimeMs,
-        cursor: messageRef(0n),
+        cursor: cursor(0n),
         inFlightMax: 100,
         bodyBytesMax: 10,
         ...fields,

@@ -22,16 +22,18 @@ import {
 import {
   account,
   BOB,
+  cursor,
   MockServer,
   type MockSocket,
   messageRef,
+  REF_BASE,
   signedUpStore,
   until,
 } from './mock_server.js'
 
 const JUMP = 2n ** 47n
 const [BACKUP_MS, WINDOW_MS] = [9_000_000n, 50_000_000n]
-const LOST = [{ first: 1n, last: JUMP }]
+const LOST = [{ first: REF_BASE + 1n, last: REF_BASE + JUMP }]
 const GROUP = 'group.friends'
 
 const bytes = (text: string) => new TextEncoder().encode(text)
@@ -40,7 +42,8 @@ const bytes = (text: string) => new TextEncoder().encode(text)
 function describe({ body, relatesTo }: Send): string {
   const text = new TextDecoder().decode(body)
   if (!relatesTo) return text
-  return `${text} ${Relation[relatesTo.relation]} ${(relatesTo.messageRef?.seq ?? 0n) - JUMP}`
+  const seq = (relatesTo.messageRef?.seq ?? 0n) - REF_BASE - JUMP
+  return `${text} ${Relation[relatesTo.relation]} ${seq}`
 }
 
 /** Ann's device and the server side of its session. */
@@ -126,11 +129,12 @@ class Scenario {
       kind: Kind.TEXT,
       body: bytes(id),
       sentAtMs: BACKUP_MS,
+      messageRef: messageRef(seq),
       ...fields,
     } as object
     this.socket.emit({ case: 'entries', value: { incarnation: 1n, entries: [{ seq, envelope }] } })
     while ((await this.socket.received.next()).case !== 'ack');
-    this.socket.emit({ case: 'ack', value: { cursor: messageRef(seq) } })
+    this.socket.emit({ case: 'ack', value: { cursor: cursor(seq) } })
   }
 
   async message(index: number) {
@@ -165,14 +169,14 @@ test('messages since the backup are resent in order and keep their status', asyn
     await scenario.sendAndAccept('read', 3n),
     await scenario.sendAndAccept('waits', 4n),
   ]
-  scenario.receipt(Status.READ, { upToSeq: 3n })
+  scenario.receipt(Status.READ, { upToSeq: REF_BASE + 3n })
   await scenario.roost.send(BOB, 'new')
   first.push(...(await scenario.drainSends()))
   let resent: Send[] = []
   for (let session = 0; session < 2; session++) {
     await scenario.connect(BACKUP_MS + 10n, 7)
     scenario.socket.emit({ case: 'receipts', value: { missedUpTo: JUMP } })
-    scenario.receipt(Status.DELIVERED, { upToSeq: JUMP, lost: LOST })
+    scenario.receipt(Status.DELIVERED, { upToSeq: REF_BASE + JUMP, lost: LOST })
     resent = await scenario.drainSends()
     assert.deepEqual(
       resent.map((send) => [describe(send), send.id, send.sentAtMs]),
@@ -181,8 +185,8 @@ test('messages since the backup are resent in order and keep their status', asyn
   }
   for (const [index, send] of resent.entries())
     scenario.respond(send, index === 0 ? 2n : JUMP + BigInt(index))
-  scenario.receipt(Status.DELIVERED, { upToSeq: JUMP + 1n, lost: LOST })
-  scenario.receipt(Status.EXPIRED, { ranges: [{ first: 4n, last: 4n }] })
+  scenario.receipt(Status.DELIVERED, { upToSeq: REF_BASE + JUMP + 1n, lost: LOST })
+  scenario.receipt(Status.EXPIRED, { ranges: [{ first: REF_BASE + 4n, last: REF_BASE + 4n }] })
   await scenario.drainSends()
   assert.deepEqual(await scenario.transcript(), [
     'old read',
@@ -204,10 +208,10 @@ test('a second restore with lower seqs resets the cursor and watermarks', async 
   await scenario.push(first, 'first history')
   await scenario.roost.send(BOB, 'delivered')
   for (const send of await scenario.drainSends()) scenario.respond(send, first)
-  scenario.receipt(Status.DELIVERED, { upToSeq: first })
+  scenario.receipt(Status.DELIVERED, { upToSeq: REF_BASE + first })
   await scenario.drainSends()
 
-  scenario.rewindTo = messageRef(1n)
+  scenario.rewindTo = cursor(1n)
   await scenario.connect(BACKUP_MS + 20n, 2)
   for (const send of await scenario.drainSends()) scenario.respond(send, second)
   await scenario.push(second, 'second history')
@@ -282,7 +286,7 @@ test('references use the new refs, and replaced text is never resent', async (sc
 test('a rejected resend expires unless it was delivered or backed up', async (scenario) => {
   for (const [index, text] of ['delivered', 'kept', 'too old', 'queue full'].entries())
     await scenario.sendAndAccept(text, BigInt(index + 1))
-  scenario.receipt(Status.DELIVERED, { upToSeq: 1n })
+  scenario.receipt(Status.DELIVERED, { upToSeq: REF_BASE + 1n })
   await scenario.connect(BACKUP_MS + 10n, 1)
   for (const [index, { id, to }] of (await scenario.drainSends()).entries()) {
     scenario.socket.emit({
@@ -298,8 +302,8 @@ test('a rejected resend expires unless it was delivered or backed up', async (sc
   for (const send of await scenario.drainSends())
     scenario.respond(
       send,
-      send.statusOf?.seq ?? 0n,
-      send.statusOf?.seq === 2n ? Status.ACCEPTED : Status.EXPIRED,
+      (send.statusOf?.seq ?? 0n) - REF_BASE,
+      send.statusOf?.seq === REF_BASE + 2n ? Status.ACCEPTED : Status.EXPIRED,
     )
   await scenario.drainSends()
   assert.deepEqual(await scenario.transcript(), [
@@ -382,7 +386,7 @@ test('a redelivered message is shown once, and both of its refs resolve', async 
   assert.equal(queuePosition?.seq, Number(JUMP + 1n))
   assert.deepEqual(
     [reactions, current?.seq, (await scenario.roost.getChat(BOB)).unread],
-    [{ [BOB]: '👍' }, Number(JUMP + 1n), 6],
+    [{ [BOB]: '👍' }, Number(REF_BASE + JUMP + 1n), 6],
   )
 })
 
@@ -394,15 +398,15 @@ test('the read mark is resent for both the old and the new ref', async (scenario
     await scenario.drainSends()
     return [value.upTo?.seq, value.messageRef?.seq]
   }
-  await scenario.push(1n, 'one', { group: GROUP, messageRef: messageRef(5n) })
+  await scenario.push(1n, 'one', { group: GROUP, messageRef: cursor(5n) })
   await scenario.roost.updateChat(GROUP, { isMessageRequest: false })
   await scenario.roost.markRead(GROUP)
   assert.deepEqual(await confirmReadMark(), [1n, 5n])
   await scenario.connect(BACKUP_MS + 10n, 1)
   await scenario.drainSends()
-  scenario.socket.emit({ case: 'ack', value: { cursor: messageRef(1n) } })
+  scenario.socket.emit({ case: 'ack', value: { cursor: cursor(1n) } })
   assert.deepEqual(await confirmReadMark(), [1n, 5n])
-  await scenario.push(JUMP + 1n, 'one', { group: GROUP, messageRef: messageRef(JUMP + 5n) })
+  await scenario.push(JUMP + 1n, 'one', { group: GROUP, messageRef: cursor(JUMP + 5n) })
   assert.deepEqual(await confirmReadMark(), [JUMP + 1n, JUMP + 5n])
   assert.deepEqual(await scenario.transcript(GROUP), ['one'])
 })
@@ -417,7 +421,7 @@ test('a redelivered copy gets the status of its new ref', async (scenario) => {
   await scenario.push(1n, 'one', copy(1n))
   await scenario.push(2n, 'two', copy(2n))
   await scenario.push(JUMP + 1n, 'one', copy(JUMP + 1n))
-  scenario.receipt(Status.DELIVERED, { upToSeq: JUMP + 1n, lost: LOST })
+  scenario.receipt(Status.DELIVERED, { upToSeq: REF_BASE + JUMP + 1n, lost: LOST })
   await scenario.push(JUMP + 2n, 'two', copy(JUMP + 2n))
   assert.deepEqual(await scenario.transcript(), ['one delivered', 'two accepted'])
 })

@@ -342,7 +342,6 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         },
         Command::Ack(ack) => Policy::for_owner(&ack.user),
         Command::MarkRead(read) => Policy::for_owner(&read.user),
-        Command::ReceiptAck(ack) => Policy::for_owner(&ack.user),
         Command::TouchDevice(touch) => Policy::for_owner(&touch.user).requiring_time(),
         Command::ChargeLookups(lookup) => Policy::for_owner(&lookup.user).requiring_time(),
 

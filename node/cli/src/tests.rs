@@ -357,6 +357,14 @@ fn delivery(kind: Kind, body: &'static [u8]) -> Delivery {
             kind: kind as i32,
             body: Bytes::from_static(body),
             sent_at_ms: 5,
+            accepted_ms: 6,
+            message_ref: Some(
+                roost_client::Cursor {
+                    incarnation: 1,
+                    seq: 900,
+                }
+                .into(),
+            ),
             ..Envelope::default()
         },
     }
@@ -372,12 +380,12 @@ fn formats_entry_as_json() {
     };
     let expected = json!({
         "seq": 7, "id": "a", "from": "bob", "device": 2, "kind": "text", "body": "hé",
-        "sent_at_ms": 5,
+        "sent_at_ms": 5, "accepted_ms": 6, "message_ref": 900,
     });
     assert_eq!(line(Kind::Text, "hé".as_bytes()), expected);
     let expected = json!({
         "seq": 7, "id": "a", "from": "bob", "device": 2, "kind": "data", "body_base64": "/w==",
-        "sent_at_ms": 5,
+        "sent_at_ms": 5, "accepted_ms": 6, "message_ref": 900,
     });
     assert_eq!(line(Kind::Data, b"\xff"), expected);
     assert_eq!(line(Kind::Text, b"\xff")["body"], "\u{fffd}");
@@ -390,7 +398,7 @@ fn sent_copy_shows_recipient() {
     copy.envelope.to = "carol".to_owned();
     assert_eq!(
         message_output::format_delivery(&copy, false),
-        "7 bob/2 -> carol: hi"
+        "900 bob/2 -> carol: hi"
     );
     assert_eq!(
         parse(&message_output::format_delivery(&copy, true))["to"],

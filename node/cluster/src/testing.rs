@@ -119,6 +119,15 @@ pub fn rules() -> RulesProvider {
 
 /// Proposes commands as one batch.
 pub async fn propose(group: &RaftGroup, commands: Vec<command::Command>) -> Vec<Outcome> {
+    propose_after(group, None, commands).await
+}
+
+/// Like [`propose`], with a cleanup that is applied first.
+pub async fn propose_after(
+    group: &RaftGroup,
+    cleanup: Option<roost_proto::storage::Cleanup>,
+    commands: Vec<command::Command>,
+) -> Vec<Outcome> {
     let batch = roost_proto::storage::Batch {
         shards: 1,
         time_ms: NOON_MS,
@@ -132,7 +141,7 @@ pub async fn propose(group: &RaftGroup, commands: Vec<command::Command>) -> Vec<
                 command: Some(command),
             })
             .collect(),
-        cleanup: None,
+        cleanup,
     };
     group.propose(batch.encode_to_vec().into()).await.unwrap()
 }

@@ -8,7 +8,9 @@
 pub mod command_generator;
 pub mod meta;
 pub mod placement;
+pub mod rows;
 pub mod shard;
 pub mod storage;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
+mod time;

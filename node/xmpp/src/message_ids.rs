@@ -156,6 +156,12 @@ impl MessageIdMap {
         })
     }
 
+    /// Returns the ref of the direct message from `user` that the client refers to by `id`.
+    pub(crate) fn incoming_ref(&self, user: &str, id: &str) -> Option<Cursor> {
+        let is_match = |mapping: &&IdMapping| mapping.id == id && mapping.author == user;
+        Some(self.in_chat(user).rfind(is_match)?.message_ref)
+    }
+
     /// Returns the message that an envelope in `chat` relates to, or `None` if the client's id for
     /// that message is unknown. The envelope's `group` is set only if the client displays the
     /// envelope in a room.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use roost_base::ids::UserId;
 use roost_client::{
-    Cursor, Delivery, Incoming, LOST_RANGE_MIN, MessageSource, Presence, Subscription, notice_text,
+    Cursor, Delivery, Incoming, LOST_RANGE_MIN, Presence, ReadPosition, Subscription, notice_text,
 };
 use roost_messaging::accounts::Identity;
 use roost_proto::v1::{Envelope, GroupNotice, Notice, notice};
@@ -48,10 +48,9 @@ pub(crate) struct Inbox {
 
 /// A received message that the client can mark as read.
 struct ReadableMessage {
-    source: MessageSource,
+    position: ReadPosition,
     /// The ids by which clients refer to the message.
     ids: [String; 2],
-    cursor: Cursor,
 }
 
 impl Inbox {
@@ -102,28 +101,22 @@ impl Inbox {
 
     fn message_stanza(&mut self, delivery: &Delivery) -> Option<Element> {
         let envelope = &delivery.envelope;
-        let cursor = delivery.cursor();
-        let source = MessageSource::from(envelope);
-        let (stanza, message_ref) = match envelope.message_ref {
-            Some(message_ref) if UserId::is_group(&envelope.group) => {
-                (self.room_message(envelope)?, message_ref.into())
-            }
-            _ => {
-                let from = self.xmpp.bare_jid(&envelope.from);
-                (
-                    self.delivered_stanza(envelope, (&envelope.from, cursor), &from)?,
-                    cursor,
-                )
-            }
+        let (stanza, stanza_id) = if UserId::is_group(&envelope.group) {
+            (self.room_message(envelope)?, envelope.message_ref?.into())
+        } else {
+            // A stanza id must be unique in the account, but two senders can get the same ref.
+            let stanza_id = delivery.cursor();
+            let from = self.xmpp.bare_jid(&envelope.from);
+            let stanza = self.delivered_stanza(envelope, (&envelope.from, stanza_id), &from)?;
+            (stanza, stanza_id)
         };
         if self.readable.len() == READABLE_MAX {
             self.readable.pop_front();
         }
         let id = stanza.attribute("id").unwrap_or_default().to_owned();
         self.readable.push_back(ReadableMessage {
-            source,
-            ids: [id, format_stanza_id(message_ref)],
-            cursor,
+            position: delivery.into(),
+            ids: [id, format_stanza_id(stanza_id)],
         });
         Some(stanza)
     }
@@ -131,9 +124,7 @@ impl Inbox {
     fn carbon_stanza(&mut self, envelope: &Envelope) -> Option<Element> {
         let own_jid = self.bare_jid.clone();
         let peer = self.xmpp.bare_jid(&envelope.to);
-        let message_ref = envelope.message_ref.unwrap_or_default().into();
-        let sent_stanza =
-            self.translate(envelope, (&envelope.to, message_ref), (&own_jid, &peer))?;
+        let sent_stanza = self.translate(envelope, &envelope.to, (&own_jid, &peer))?;
         Some(message_translation::carbon(
             sent_stanza,
             envelope.sent_at_ms,
@@ -175,26 +166,23 @@ impl Inbox {
     fn delivered_stanza(
         &mut self,
         envelope: &Envelope,
-        (chat, message_ref): (&str, Cursor),
+        (chat, stanza_id): (&str, Cursor),
         from: &str,
     ) -> Option<Element> {
         let to = self.full_jid.clone();
-        let message = self.translate(envelope, (chat, message_ref), (from, &to))?;
+        let message = self.translate(envelope, chat, (from, &to))?;
         let now_ms = (self.xmpp.services.context.wall_clock)();
         Some(message_translation::with_delivery_metadata(
-            message,
-            envelope,
-            message_ref,
-            now_ms,
+            message, envelope, stanza_id, now_ms,
         ))
     }
 
-    /// Translates the message at `message_ref` in a direct or group chat, including its file and
-    /// its reference to an earlier message. Returns `None` if it has nothing to display.
+    /// Translates a message in a direct or group chat, including its file and its reference to an
+    /// earlier message. Returns `None` if it has nothing to display.
     fn translate(
         &mut self,
         envelope: &Envelope,
-        (chat, message_ref): (&str, Cursor),
+        chat: &str,
         (from, to): (&str, &str),
     ) -> Option<Element> {
         let link_envelope =
@@ -208,6 +196,7 @@ impl Inbox {
         )?;
         let related_message = self.message_ids.related_message(chat, envelope);
         let id = message.attribute("id").unwrap_or_default();
+        let message_ref = envelope.message_ref.unwrap_or_default().into();
         self.message_ids.record(chat, envelope, message_ref, id);
         replies_and_edits::apply_relation(message, envelope, related_message, |user| {
             if UserId::is_group(chat) {
@@ -284,20 +273,19 @@ impl Inbox {
             .with_child(Element::new(ns::CLIENT, "body").with_text(text))
     }
 
-    /// Finds the message from the user or group `from` that the client refers to by `id`. Returns
-    /// its source and its cursor in the queue.
-    pub(crate) fn find_message_to_mark_read(
-        &self,
-        from: &str,
-        id: &str,
-    ) -> (MessageSource, Cursor) {
+    /// Finds the message from the user or group `chat` that the client refers to by `id`.
+    pub(crate) fn find_message_to_mark_read(&self, chat: &str, id: &str) -> Option<ReadPosition> {
         let mut readable = self.readable.iter().rev();
         let readable = readable
-            .find(|item| item.source.name() == from && item.ids.iter().any(|item| item == id));
-        // If the message is unknown, it arrived before this stream began or is too old to be
-        // tracked.
-        readable.map_or((from.into(), self.start_cursor), |item| {
-            (item.source.clone(), item.cursor)
+            .find(|item| item.position.chat == chat && item.ids.iter().any(|item| item == id));
+        readable.map(|item| item.position.clone()).or_else(|| {
+            // The message arrived before this stream began.
+            Some(ReadPosition {
+                chat: chat.to_owned(),
+                message_ref: self.message_ids.incoming_ref(chat, id),
+                up_to: self.start_cursor,
+            })
+            .filter(|position| position.message_ref.is_some() || UserId::is_group(chat))
         })
     }
 }

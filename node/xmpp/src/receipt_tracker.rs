@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use roost_client::{AcceptedMessage, Client, Cursor, Error, MessageSource, SendResult, Status};
+use roost_client::{AcceptedMessage, Client, Error, ReadPosition, SendResult, Status};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -34,6 +34,8 @@ pub(crate) struct SentMessage {
     pub(crate) stanza_id: String,
     pub(crate) wants_receipt: bool,
     pub(crate) wants_marker: bool,
+    /// Whether the message is a reaction, edit or deletion.
+    pub(crate) is_revision: bool,
 }
 
 /// A change in a message's delivery status.
@@ -128,14 +130,14 @@ impl ReceiptTracker {
     }
 
     /// Notifies the other user or the group that the client has read the conversation up to
-    /// `up_to`.
-    pub(crate) fn mark_read(&mut self, from: MessageSource, up_to: Cursor) {
-        if up_to.seq == 0 || self.in_flight.len() >= PENDING_MAX {
+    /// `position`.
+    pub(crate) fn mark_read(&mut self, position: ReadPosition) {
+        if position.up_to.seq == 0 || self.in_flight.len() >= PENDING_MAX {
             return;
         }
         let client = Arc::clone(&self.client);
         let future = async move {
-            if let Err(error) = client.mark_read(from, up_to).await {
+            if let Err(error) = client.mark_read(position).await {
                 tracing::debug!(%error, "a read mark was rejected");
             }
             Completion::ReadMark

@@ -3,6 +3,8 @@
 //!
 //! The public protocol is re-exported from `roost-api`.
 
+mod user_row;
+
 pub use roost::admin::v1 as admin;
 pub use roost::peer::v1 as peer;
 pub use roost::storage::v1 as storage;

@@ -61,6 +61,17 @@ fn check_batching_and_retries(machine: &impl Machine, batches: &[Batch]) {
     }
     let unbatched_store = MemoryStore::new();
     for batch in batches {
+        // The cleanup precedes all commands of its batch.
+        let cleanup = Batch {
+            commands: Vec::new(),
+            ..batch.clone()
+        };
+        let mut txn = Txn::new(&unbatched_store, STATE_PREFIX);
+        machine
+            .apply(&mut txn, &cleanup)
+            .expect("failed to apply the cleanup");
+        let write_result = unbatched_store.write(Writes(txn.into_ops()));
+        write_result.expect("failed to write to the store");
         for command in &batch.commands {
             if !apply_one(machine, &unbatched_store, batch, command) {
                 let first_digest = digest(&unbatched_store);
@@ -96,6 +107,7 @@ fn apply_one(
 ) -> bool {
     let single_command_batch = Batch {
         commands: vec![command.clone()],
+        cleanup: None,
         ..batch.clone()
     };
     let mut txn = Txn::new(store, STATE_PREFIX);

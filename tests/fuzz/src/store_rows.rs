@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use roost_base::ids::{DeviceId, OutboxId, ReplicaId, UserHash};
+use roost_base::ids::{OutboxId, ReplicaId, UserHash, UserRef};
 use roost_proto::storage::{
     AppliedState, BootstrapPlan, ClusterState, Device, Entry, LocalReplica, NodeIdentity,
     OutboxRow, ReceiptRow, Sender, User,
 };
 use roost_proto::v1::{Envelope, Status};
-use roost_state::storage::keys::{DedupKey, Key, StatePrefix};
+use roost_state::rows::{self, Row as _};
+use roost_state::storage::keys::{Key, StatePrefix};
 use roost_state::storage::{Column, value};
 
 use crate::assert_round_trip;
@@ -21,6 +22,10 @@ pub(crate) fn keys(input: &[u8]) {
         return;
     };
     let column = COLUMNS[usize::from(*column) % COLUMNS.len()];
+    if let Some(table) = rows::table_of(key) {
+        // Arbitrary bytes from disk must not cause a panic.
+        let _ = table.half(key, None);
+    }
     if let Ok(decoded) = Key::decode(column, key) {
         assert_eq!(decoded.column(), column);
         assert_eq!(
@@ -39,32 +44,28 @@ pub(crate) fn keys_seeds() -> Vec<Vec<u8>> {
     };
     let alice = UserHash([1; 16]);
     let bob = UserHash([2; 16]);
-    let dedup_key = DedupKey {
-        day: 20_000,
-        sender: alice,
-        device: DeviceId(1),
-        segment: 2,
-        recipient: bob,
-        id: "m-1",
-    };
+
     let keys = [
         Key::Replica(ReplicaId(3)),
         Key::DeletedRange(Column::State, b"start"),
         Key::LogEntry(ReplicaId(3), 9),
-        Key::User(prefix, "alice".into()),
-        Key::Entry(prefix, "alice".into(), 9),
-        Key::Expiry(prefix, 9, "alice".into()),
-        Key::DedupEntry(prefix, dedup_key),
-        Key::Sender(prefix, bob, alice, DeviceId(1)),
-        Key::ReceiptIndex(prefix, "alice".into(), bob, Status::Read),
-        Key::OutboxIndex(prefix, OutboxId(2), alice, bob, Status::Delivered),
+        Key::RaftState(prefix),
     ];
+    let user = UserRef::new("alice");
+    let state_keys = [
+        rows::Entry.encode_key(prefix, (user, 9)),
+        rows::Expiry.encode_key(prefix, (9, user)),
+        rows::DedupEntry.encode_key(prefix, (20_000, alice, 1, 2, bob, "m-1")),
+        rows::ReceiptIndex.encode_key(prefix, (user, bob, Status::Read)),
+        rows::OutboxIndex.encode_key(prefix, (OutboxId(2), alice, bob, Status::Delivered)),
+    ];
+    let state_keys = state_keys.map(|key| [&[2][..], &key].concat());
     let encoded = keys.map(|key| {
         let column = COLUMNS.iter().position(|column| *column == key.column());
         let column = column.expect("all columns are listed") as u8;
         [&[column][..], &key.encode()].concat()
     });
-    encoded.to_vec()
+    [&encoded[..], &state_keys].concat()
 }
 
 /// Checks that values round-trip and that corruption is detected. The first eight input bytes are

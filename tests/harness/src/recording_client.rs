@@ -9,8 +9,8 @@ use futures::StreamExt as _;
 use futures::future::try_join_all;
 use futures::stream::{self, BoxStream};
 use roost_client::{
-    AttachOptions, Client, Credentials, Cursor, Incoming, Options, SendHandle, SendOptions,
-    SendResult, Status,
+    AttachOptions, Client, Credentials, Cursor, Delivery, Incoming, Options, SendHandle,
+    SendOptions, SendResult, Status,
 };
 use tokio::sync::Mutex;
 
@@ -247,7 +247,10 @@ impl RecordingClient {
         match &incoming {
             Incoming::Delivery(delivery) => self.history.record(Event::Delivered {
                 client,
-                message_ref: to_message_ref(delivery.cursor()),
+                cursor: to_message_ref(delivery.cursor()),
+                message_ref: to_message_ref(
+                    delivery.envelope.message_ref.unwrap_or_default().into(),
+                ),
                 from: Device {
                     user: delivery.envelope.from.clone(),
                     device: delivery.envelope.device,
@@ -306,11 +309,7 @@ impl RecordingClient {
     ///
     /// # Errors
     /// Fails on timeout. The error reports how many entries arrived.
-    pub async fn receive(
-        &self,
-        count: usize,
-        timeout: Duration,
-    ) -> Result<Vec<roost_client::Delivery>> {
+    pub async fn receive(&self, count: usize, timeout: Duration) -> Result<Vec<Delivery>> {
         let mut deliveries = Vec::new();
         let receive = async {
             let mut entries = self.auto_acked_entries();
@@ -356,23 +355,25 @@ impl RecordingClient {
         self.client.ack(cursor);
     }
 
-    /// Marks everything from `from` up to `cursor` as read and waits for the commit.
+    /// Marks a chat as read up to `delivery` and waits for the commit.
     ///
     /// # Errors
     /// Fails if the read mark is rejected or not committed in time.
-    pub async fn mark_read(&self, from: &str, cursor: Cursor, timeout: Duration) -> Result<()> {
-        let message_ref = to_message_ref(cursor);
+    pub async fn mark_read(&self, delivery: &Delivery, timeout: Duration) -> Result<()> {
+        let client = self.client_id;
+        let from = delivery.envelope.from.clone();
+        let cursor = to_message_ref(delivery.cursor());
         self.history.record(Event::ReadCalled {
-            client: self.client_id,
-            from: from.to_owned(),
-            cursor: message_ref,
+            client,
+            from: from.clone(),
+            cursor,
         });
-        let commit = self.client.mark_read(from, cursor);
+        let commit = self.client.mark_read(delivery);
         with_timeout(timeout, "a read mark to be committed", commit).await??;
         self.history.record(Event::ReadCommitted {
-            client: self.client_id,
-            from: from.to_owned(),
-            cursor: message_ref,
+            client,
+            from,
+            cursor,
         });
         Ok(())
     }

@@ -227,13 +227,18 @@ async fn broadcast_survives_kill() -> Result<()> {
         Ok(retry.is_empty().then_some(()))
     })
     .await?;
-    // A duplicate would have seq 2.
-    let (sent, failed): (Vec<_>, Vec<_>) = finished.iter().partition(|result| result["seq"] == 1);
+    let (sent, failed): (Vec<_>, Vec<_>) =
+        finished.iter().partition(|result| result["seq"].is_u64());
     ensure!(
         sent.len() == USERS && failed[0]["error"]["code"] == "NOT_FOUND",
         "{failed:?}"
     );
-    cluster.wait_for_queue_length("user.998", 1).await?;
+    // The retries have not created duplicates.
+    for number in 0..USERS {
+        cluster
+            .wait_for_queue_length(&format!("user.{number}"), 1)
+            .await?;
+    }
     shop.call(
         3,
         "POST messages",

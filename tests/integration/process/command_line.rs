@@ -41,10 +41,7 @@ async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
         .expect(cli_runner::OK)?
         .json()?;
     ensure!(column(&sent, "status") == ["accepted"], "{sent:?}");
-    ensure!(
-        column(&sent, "to") == [BOB] && column(&sent, "seq") == [1],
-        "{sent:?}"
-    );
+    ensure!(column(&sent, "to") == [BOB], "{sent:?}");
 
     let args = ["send", "--as", ANN, "--to", BOB, "--id", "x", "--json"];
     let piped_lines = cli
@@ -56,16 +53,14 @@ async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
         column(&piped_lines, "id") == ["x-1", "x-2", "x-3", "x-4"],
         "{piped_lines:?}"
     );
-    ensure!(
-        column(&piped_lines, "seq") == [2, 3, 4, 5],
-        "{piped_lines:?}"
-    );
 
     let listen = ["listen", "--as", BOB, "--count", "5", "--json"];
     let received = cli.run(&listen).await?.expect(cli_runner::OK)?.json()?;
     let bodies = ["hello", "one", "two", "three", "four"];
     ensure!(column(&received, "body") == bodies, "{received:?}");
     ensure!(column(&received, "seq") == [1, 2, 3, 4, 5], "{received:?}");
+    let refs = [column(&sent, "seq"), column(&piped_lines, "seq")].concat();
+    ensure!(column(&received, "message_ref") == refs, "{received:?}");
     ensure!(column(&received, "from") == [ANN; 5], "{received:?}");
     ensure!(column(&received, "kind") == ["text"; 5], "{received:?}");
     ensure!(
@@ -586,7 +581,17 @@ async fn every_input_line_is_one_message() -> Result<()> {
         "{received:?}"
     );
     ensure!(received[3]["body"] == "last, hé", "{received:?}");
-    let fields = ["body", "device", "from", "id", "kind", "sent_at_ms", "seq"];
+    let fields = [
+        "accepted_ms",
+        "body",
+        "device",
+        "from",
+        "id",
+        "kind",
+        "message_ref",
+        "sent_at_ms",
+        "seq",
+    ];
     ensure!(keys(&received[3]) == fields, "{received:?}");
     cluster.finish().await
 }

@@ -76,12 +76,7 @@ async fn deleted_and_edited_messages_are_redacted_before_delivery() -> Result<()
             column(&received, "body") == ["", "", "", "Good morning"],
             "{received:?}"
         );
-        // The number by which other users refer to the message. In a group, it differs from the seq
-        // in Bob's queue.
-        let message_ref = received[0]
-            .get("message_ref")
-            .unwrap_or(&received[0]["seq"]);
-        ensure!(*message_ref == mistake, "{received:?}");
+        ensure!(received[0]["message_ref"] == mistake, "{received:?}");
         let relates_to = column(&received, "relates_to");
         ensure!(
             relates_to[2]["relation"] == "deletion" && relates_to[2]["seq"] == mistake,

@@ -57,8 +57,11 @@ async fn python_examples_send_listen_and_call() -> Result<()> {
 
     let send = ["--to", BOB, "--id", "m", "Good morning", "How are you?"];
     let sent = python.run_example(&server_args, ann, &send).await?;
-    let accepted = |id, seq| json!({"accepted": id, "seq": seq});
-    ensure!(sent == [accepted("m-1", 1), accepted("m-2", 2)], "{sent:?}");
+    let is_accepted = |line: &Value, id: &str| line["accepted"] == id && line["seq"].is_u64();
+    ensure!(
+        matches!(&sent[..], [one, two] if is_accepted(one, "m-1") && is_accepted(two, "m-2")),
+        "{sent:?}"
+    );
     let received = python
         .run_example(&server_args, bob, &["--count", "2"])
         .await?;
@@ -133,7 +136,8 @@ async fn javascript_example_sends_and_listens() -> Result<()> {
     ensure!(
         matches!(
             &sent[..],
-            [accepted, receipt] if accepted["seq"] == 1 && receipt["receipt"] == "delivered"
+            [accepted, receipt]
+                if accepted["seq"] == receipt["seq"] && receipt["receipt"] == "delivered"
         ),
         "{sent:?}"
     );

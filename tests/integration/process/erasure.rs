@@ -52,8 +52,8 @@ async fn erased_user_is_purged_from_all_files() -> Result<()> {
     };
     let erased_client = listen(&erased)?;
     let other_client = listen(&other)?;
-    exchange(&erased_client, &other_client, ERASED_USER, OTHER_USER).await?;
-    exchange(&other_client, &erased_client, OTHER_USER, ERASED_USER).await?;
+    exchange(&erased_client, &other_client, OTHER_USER).await?;
+    exchange(&other_client, &erased_client, ERASED_USER).await?;
     for client in [erased_client, other_client] {
         client.close().await;
     }
@@ -88,20 +88,15 @@ async fn erased_user_is_purged_from_all_files() -> Result<()> {
 
 /// Sends a message, which is received, acknowledged and marked as read. The sender acknowledges the
 /// receipts.
-async fn exchange(
-    sender: &RecordingClient,
-    receiver: &RecordingClient,
-    from: &str,
-    to: &str,
-) -> Result<()> {
+async fn exchange(sender: &RecordingClient, receiver: &RecordingClient, to: &str) -> Result<()> {
     let mut receipts = sender.client().receipts();
     let responses = sender
         .send_all(to, "m", &[b"hello".to_vec()], STEP_TIMEOUT)
         .await?;
     let received = receiver.receive(1, STEP_TIMEOUT).await?;
-    let cursor = received.last().context("no message arrived")?.cursor();
-    receiver.ack(cursor, STEP_TIMEOUT).await?;
-    receiver.mark_read(from, cursor, STEP_TIMEOUT).await?;
+    let last = received.last().context("no message arrived")?;
+    receiver.ack(last.cursor(), STEP_TIMEOUT).await?;
+    receiver.mark_read(last, STEP_TIMEOUT).await?;
     sender
         .wait_for_status(&responses[0], Status::Read, STEP_TIMEOUT)
         .await?;

@@ -131,7 +131,11 @@ async fn no_message_is_accepted_without_quorum() -> Result<()> {
         .await?
         .expect(cli_runner::OK)?
         .json()?;
-    ensure!(lines[0]["seq"] == 1, "{lines:?}");
+    ensure!(lines[0]["status"] == "accepted", "{lines:?}");
+    ensure!(
+        cluster.queued_entries(BOB).await? == 1,
+        "the retry created a duplicate"
+    );
     cluster.finish().await
 }
 

@@ -30,11 +30,6 @@ async fn send_pipelined(
     .await
 }
 
-fn seqs(responses: &[SendResult]) -> Vec<u64> {
-    let message_refs = responses.iter().filter_map(|response| response.message_ref);
-    message_refs.map(|message_ref| message_ref.seq).collect()
-}
-
 /// If a sender exhausts its share of a queue in the middle of a pipeline, each further message is
 /// permanently rejected, and a retry gets the same rejection. Other senders are unaffected. Once
 /// there is capacity, the same client's next messages are accepted in order.
@@ -49,11 +44,7 @@ async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
 
     let responses = send_pipelined(&sender, 0..80).await?;
     let (accepted, rejected) = responses.split_at(SENDER_QUOTA);
-    ensure!(
-        seqs(accepted) == (1..=28).collect::<Vec<u64>>(),
-        "{:?}",
-        seqs(accepted)
-    );
+    ensure!(accepted.iter().all(SendResult::is_accepted), "{accepted:?}");
     for response in rejected {
         let error = response.error.as_ref();
         let is_over_quota =
@@ -66,7 +57,7 @@ async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
 
     let carol = cluster.add_device(CAROL, "phone").await?;
     let other_sender = RecordingClient::connect(&cluster.history, cluster.client_options(&carol))?;
-    ensure!(seqs(&send_pipelined(&other_sender, 0..1).await?) == [29]);
+    ensure!(send_pipelined(&other_sender, 0..1).await?[0].is_accepted());
 
     let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
     let deliveries = listener.receive(SENDER_QUOTA + 1, STEP_TIMEOUT).await?;
@@ -75,14 +66,15 @@ async fn rejects_rest_of_pipeline_once_sender_quota_is_reached() -> Result<()> {
         .await?;
     let responses = send_pipelined(&sender, 80..100).await?;
     ensure!(
-        seqs(&responses) == (30..=49).collect::<Vec<u64>>(),
-        "{:?}",
-        seqs(&responses)
+        responses.iter().all(SendResult::is_accepted),
+        "{responses:?}"
     );
     let retry_responses = send_pipelined(&sender, 60..61).await?;
     let code = retry_responses[0].error.as_ref().map(|error| error.code);
     ensure!(code == Some(Code::SenderQuota), "{retry_responses:?}");
-    listener.receive(20, STEP_TIMEOUT).await?;
+    let later = listener.receive(20, STEP_TIMEOUT).await?;
+    let seqs: Vec<_> = deliveries.iter().chain(&later).map(|it| it.seq).collect();
+    ensure!(seqs.iter().copied().eq(1..=49), "{seqs:?}");
     record_drained(&cluster.history, &bob);
     cluster.finish().await
 }

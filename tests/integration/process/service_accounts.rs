@@ -85,14 +85,14 @@ fn listen(cluster: &TestCluster, device: &Credentials) -> Result<Client> {
 }
 
 /// Returns the text and cursor of the next message.
-async fn receive(client: &Client) -> Result<(String, roost_client::Cursor)> {
+async fn receive(client: &Client) -> Result<(String, roost_client::Delivery)> {
     loop {
         let incoming = with_timeout(STEP_TIMEOUT, "a message", client.entries().next()).await?;
         match incoming.context("the client has stopped")? {
             Incoming::Delivery(delivery) => {
                 return Ok((
                     String::from_utf8(delivery.envelope.body.to_vec())?,
-                    delivery.cursor(),
+                    delivery,
                 ));
             }
             Incoming::Notice(_) => {}
@@ -248,8 +248,10 @@ async fn service_token_is_limited_to_its_scopes() -> Result<()> {
     for node_number in 1..=3 {
         ensure!(sender.call(node_number, SEND, order.clone(), 200).await?["status"] == "accepted");
     }
-    let client = listen(&cluster, &cluster.add_device("user.42", "phone").await?)?;
-    let (text, cursor) = receive(&client).await?;
+    let phone = cluster.add_device("user.42", "phone").await?;
+    let client = listen(&cluster, &phone)?;
+    let (text, delivery) = receive(&client).await?;
+    let cursor = delivery.cursor();
     ensure!(text == "On its way");
     client.ack(cursor);
     with_timeout(
@@ -259,12 +261,7 @@ async fn service_token_is_limited_to_its_scopes() -> Result<()> {
     )
     .await??;
     ensure!(sender.call(2, GET_RECEIPT, Value::Null, 200).await?["status"] == "delivered");
-    with_timeout(
-        STEP_TIMEOUT,
-        "a read mark",
-        client.mark_read("shop", cursor),
-    )
-    .await??;
+    with_timeout(STEP_TIMEOUT, "a read mark", client.mark_read(&delivery)).await??;
     ensure!(sender.call(3, GET_RECEIPT, Value::Null, 200).await?["status"] == "read");
 
     let replacement = api_client(&cluster, "shop --name next").await?;
@@ -283,6 +280,22 @@ async fn service_token_is_limited_to_its_scopes() -> Result<()> {
     let announcement = json!({"id": "1", "to": "group:team", "text": "Hello, team"});
     replacement.call(1, SEND, announcement.clone(), 200).await?;
     ensure!(receive(&client).await?.0 == "Hello, team");
+
+    let account = roost_client::Accounts::new(cluster.local.client_urls())?.login(&phone)?;
+    account.set_blocked("shop", true).await?;
+    let offer = json!({"id": "offer", "to": "user:42", "text": "Half price"});
+    let sent = replacement.call(1, SEND, offer, 200).await?;
+    ensure!(
+        sent["status"] == "accepted" && sent["is_blocked"] == true,
+        "{sent}"
+    );
+    ensure!(
+        replacement
+            .call(2, "GET messages/user:42/offer", Value::Null, 200)
+            .await?
+            == sent
+    );
+    ensure!(replacement.call(3, GET_RECEIPT, Value::Null, 200).await?["is_blocked"] == false);
 
     run_account_command(&cluster, "suspend shop", cli_runner::OK).await?;
     replacement.call(2, SEND, announcement, 403).await?;

@@ -88,6 +88,10 @@ pub(crate) fn relating_to(relation: Relation, author: &str, message_ref: Cursor)
     }
 }
 
+fn ref_of(delivery: &Delivery) -> Cursor {
+    delivery.envelope.message_ref.unwrap_or_default().into()
+}
+
 fn check_delivery(delivery: &Delivery, text: &str, expected: SendOptions) -> Result<()> {
     let envelope = &delivery.envelope;
     let has_text = message_text(envelope).is_some_and(|actual| actual == text);
@@ -150,7 +154,7 @@ async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()
         redacted_delivery.envelope.is_redacted,
         "{redacted_delivery:?}"
     );
-    let a1 = redacted_delivery.cursor();
+    let a1 = ref_of(&redacted_delivery);
     check_delivery(
         &pair.next_delivery().await?,
         "Tea?",
@@ -210,7 +214,7 @@ async fn check_direct_chat(pair: &mut ClientPair, a1: Cursor) -> Result<()> {
     )?;
     let retract = |id| format!("<retract {RETRACTIONS_XMLNS} id='{id}'/>");
     let own_retraction = pair.send_from_app("a5", &retract("a3")).await?;
-    check_delivery(&own_retraction, "", relating_to(Deletion, ANN, a3.cursor()))?;
+    check_delivery(&own_retraction, "", relating_to(Deletion, ANN, ref_of(&a3)))?;
     let foreign_retraction = pair.send_from_app("a6", &retract("b1")).await?;
     check_delivery(
         &foreign_retraction,

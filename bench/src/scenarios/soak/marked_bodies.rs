@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use roost_client::wire::v1::client_frame::Frame as Request;
 use roost_client::wire::v1::server_frame::Frame;
-use roost_client::wire::v1::{Ack, Cursor, Send};
+use roost_client::wire::v1::{Ack, Cursor, Entry, Send};
 
 use super::guests::HOST;
 use super::single_send::{RESPONSE_TIMEOUT, open_session, send};
@@ -44,7 +44,7 @@ pub(super) async fn verify(roost: &Roost, deadline: Duration, scans: u32) -> Res
     for _ in 0..scans {
         let deliveries = queued
             .drain(..)
-            .map(|(user, cursor)| deliver(roost, user, cursor));
+            .map(|(user, message_ref)| deliver(roost, user, message_ref));
         let deliveries = futures::future::try_join_all(deliveries);
         tokio::time::timeout(RESPONSE_TIMEOUT, deliveries)
             .await
@@ -89,22 +89,30 @@ pub(super) async fn verify(roost: &Roost, deadline: Duration, scans: u32) -> Res
     Ok(run)
 }
 
-/// Receives the entry at `cursor`, and returns once its ack is committed.
-async fn deliver(roost: &Roost, user: u32, cursor: Cursor) -> Result<()> {
+/// Receives the message with this ref, and returns once its ack is committed.
+async fn deliver(roost: &Roost, user: u32, message_ref: Cursor) -> Result<()> {
     let mut session = open_session(roost, user, true).await?;
+    let mut cursor = None;
     loop {
         match session.next().await? {
-            Frame::Entries(frame) if frame.entries.iter().all(|it| it.seq < cursor.seq) => continue,
-            Frame::Entries(_) => {}
+            Frame::Entries(frame) => {
+                let ref_of = |entry: &Entry| entry.envelope.as_ref()?.message_ref;
+                let mut entries = frame.entries.iter();
+                let Some(entry) = entries.find(|entry| ref_of(entry) == Some(message_ref)) else {
+                    continue;
+                };
+                cursor = Some(Cursor {
+                    incarnation: frame.incarnation,
+                    seq: entry.seq,
+                });
+            }
             Frame::Ack(response) => match response.error {
                 None => return Ok(()),
                 Some(error) => ensure!(error.retryable, "an ack was rejected: {error:?}"),
             },
             other => bail!("unexpected frame: {other:?}"),
         }
-        session.send(Request::Ack(Ack {
-            cursor: Some(cursor),
-        }));
+        session.send(Request::Ack(Ack { cursor }));
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) async fn send(roost: &Roost, from: u32, content: Send) -> Result<Curs
         id: Uuid::new_v4().to_string(),
         producer_id: rand::random_range(1..u64::MAX),
         position: 1,
-        kind: Kind::Data.into(),
+        kind: Kind::Text.into(),
         sent_at_ms: session.now_ms(),
         ..content
     };

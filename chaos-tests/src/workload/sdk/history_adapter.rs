@@ -174,11 +174,13 @@ impl StoreMirror {
         let message_ref = message
             .message_ref
             .context("the message has no message ref")?;
-        let previous = self.last_received.unwrap_or(MessageRef {
-            seq: 0,
-            ..message_ref
-        });
-        let is_expected_gap = match message_ref.seq.saturating_sub(previous.seq + 1) {
+        let cursor = message
+            .queue_position
+            .context("the message has no queue position")?;
+        let previous = self
+            .last_received
+            .unwrap_or(MessageRef { seq: 0, ..cursor });
+        let is_expected_gap = match cursor.seq.saturating_sub(previous.seq + 1) {
             0 => false,
             1..RECOVERY_GAP_MIN => snapshot.has_history,
             _ => snapshot.has_loss_notice,
@@ -188,22 +190,20 @@ impl StoreMirror {
             self.history.record(Event::Skipped {
                 client,
                 first: MessageRef { seq, ..previous },
-                last: message_ref.seq - 1,
+                last: cursor.seq - 1,
             });
         }
         self.history.record(Event::Delivered {
             client,
+            cursor,
             message_ref,
             from: self.peer.clone(),
             id: message.id.clone(),
             body: Digest::of(message.text.as_bytes()),
         });
         // The SDK may ack only what it has stored.
-        self.history.record(Event::AckCalled {
-            client,
-            cursor: message_ref,
-        });
-        self.last_received = Some(message_ref);
+        self.history.record(Event::AckCalled { client, cursor });
+        self.last_received = Some(cursor);
         self.received_count += 1;
         Ok(())
     }

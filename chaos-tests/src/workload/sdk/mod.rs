@@ -17,7 +17,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use history_adapter::StoreMirror;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use roost_client::{Credentials, SendResult, Status};
+use roost_client::{Credentials, Incoming, SendResult, Status};
 use subprocess::{SdkLauncher, SdkProcess};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -116,14 +116,15 @@ impl SdkWorkload {
     /// Makes the peer ack each message and mark it as read immediately. Returns only on failure.
     async fn read_forever(&self, peer: &RecordingClient) -> Result<()> {
         loop {
-            let mut last = peer.next().await.context("the client has stopped")?;
-            while let Some(Some(next)) = peer.next().now_or_never() {
-                last = next;
+            let first = peer.next().await.context("the client has stopped")?;
+            let mut entries = vec![first];
+            entries.extend(std::iter::from_fn(|| peer.next().now_or_never()?));
+            peer.ack(entries[entries.len() - 1].cursor(), DELIVERY_TIMEOUT)
+                .await?;
+            let is_message = |entry: &&Incoming| matches!(entry, Incoming::Delivery(_));
+            if let Some(Incoming::Delivery(last)) = entries.iter().rfind(is_message) {
+                peer.mark_read(last, DELIVERY_TIMEOUT).await?;
             }
-            let from = &self.device.user;
-            let cursor = last.cursor();
-            peer.ack(cursor, DELIVERY_TIMEOUT).await?;
-            peer.mark_read(from, cursor, DELIVERY_TIMEOUT).await?;
         }
     }
 }

@@ -40,6 +40,7 @@ pub(super) struct StoredMessage {
     pub(super) id: String,
     pub(super) text: String,
     pub(super) message_ref: Option<MessageRef>,
+    pub(super) queue_position: Option<MessageRef>,
     /// The status shown to the user, or `None` for a received message.
     pub(super) status: Option<SendStatus>,
 }

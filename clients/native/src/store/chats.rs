@@ -72,15 +72,14 @@ pub(crate) struct Removal {
 pub(crate) struct ReadPosition {
     /// Zero for a mark that only accepts a group.
     pub(crate) queue_position: Cursor,
-    pub(crate) group_ref: Option<Cursor>,
+    pub(crate) message_ref: Option<Cursor>,
 }
 
 impl ReadPosition {
     pub(crate) fn of(message: &Message) -> Option<Self> {
-        let group_ref = message.message_ref.filter(|_| is_group(&message.chat));
         Some(Self {
             queue_position: message.queue_position?,
-            group_ref,
+            message_ref: message.message_ref,
         })
     }
 }

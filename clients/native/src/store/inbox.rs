@@ -70,7 +70,8 @@ impl Transaction<'_> {
             return self.observe_group(envelope);
         }
         let mut chats = [&envelope.group, &envelope.to, &envelope.from].into_iter();
-        let Some(chat) = chats.find(|chat| !chat.is_empty()) else {
+        let chat = chats.find(|chat| !chat.is_empty());
+        let (Some(chat), Some(message_ref)) = (chat, envelope.message_ref.map(Cursor::from)) else {
             return Ok(());
         };
         let content = Content::of(envelope);
@@ -87,7 +88,7 @@ impl Transaction<'_> {
                 },
                 text: content.text(),
                 version: Some(Version {
-                    seq: envelope.message_ref.map_or(position, Into::into).seq,
+                    seq: message_ref.seq,
                     sent_at_ms: clamp(envelope.sent_at_ms),
                 }),
             };
@@ -116,7 +117,7 @@ impl Transaction<'_> {
         self.observe_group(envelope)?;
         message.is_own = message.author == self.me.user;
         message.sent_at_ms = Some(clamp(envelope.sent_at_ms));
-        message.message_ref = Some(envelope.message_ref.map_or(position, Into::into));
+        message.message_ref = Some(message_ref);
         self.store_once(envelope, message)
     }
 

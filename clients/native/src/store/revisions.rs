@@ -32,11 +32,11 @@ pub(crate) struct Revision<'a> {
     pub(crate) version: Option<Version>,
 }
 
-/// The queue that a message ref points into.
+/// The scope within which a message ref is unique.
 enum Side {
-    /// This user's queue, or a group.
+    /// The other user's messages, or a group's.
     Incoming = 0,
-    /// The other user's queue.
+    /// This user's direct messages.
     Outgoing = 1,
     /// This user's queue, for a change to a group.
     Notice = 2,
@@ -255,7 +255,7 @@ impl Revision<'_> {
             if message
                 .versions
                 .get(key)
-                .is_some_and(|last| !is_newer(version, *last))
+                .is_some_and(|last| !is_newer(&message.chat, version, *last))
             {
                 return;
             }
@@ -302,9 +302,9 @@ pub(super) fn is_by_former_owner(message: &Message, owner_since_ms: i64) -> bool
     message.sent_at_ms.is_some_and(|time| time < owner_since_ms)
 }
 
-fn is_newer(version: Version, last: Version) -> bool {
-    // Seqs on different sides of a restore or a block are not comparable.
-    if version.seq.abs_diff(last.seq) < JUMP_SEQS_MIN {
+fn is_newer(chat: &str, version: Version, last: Version) -> bool {
+    // A group's seqs on different sides of a restore are not comparable.
+    if !is_group(chat) || version.seq.abs_diff(last.seq) < JUMP_SEQS_MIN {
         version.seq > last.seq
     } else {
         (version.sent_at_ms, version.seq) > (last.sent_at_ms, last.seq)

@@ -9,7 +9,7 @@ use roost_api::v1::server_frame::Frame;
 use roost_api::v1::{self, Code, Kind, Relation, Status};
 use serde_json::Value;
 
-use super::{NOW_MS, cursor, frame, text_from_bob};
+use super::{NOW_MS, REF_BASE, cursor, frame, message_ref, text_from_bob};
 use crate::session::Session;
 use crate::store::Store;
 use crate::store::chats::ChatRow;
@@ -28,6 +28,8 @@ struct Model {
     restores: Vec<v1::RestoreInfo>,
     acknowledged: u64,
     read_mark: Option<u64>,
+    /// The refs of incoming messages, by seq.
+    refs: HashMap<u64, v1::Cursor>,
     sends: VecDeque<v1::Send>,
     /// The last attempt of each message, by name.
     attempts: HashMap<String, v1::Send>,
@@ -83,8 +85,13 @@ fn run(scenario: &Value) -> Store {
         println!("{}: {step}", scenario["name"]);
         let words: Vec<_> = step.split(' ').collect();
         let frame = model.server_frame(&words);
-        if frame.is_none() {
-            model.act(&mut store, &words);
+        match &frame {
+            Some(Frame::Entries(frame)) => {
+                let to_ref = |it: &v1::Entry| Some((it.seq, it.envelope.as_ref()?.message_ref?));
+                model.refs.extend(frame.entries.iter().filter_map(to_ref));
+            }
+            Some(_) => {}
+            None => model.act(&mut store, &words),
         }
         model.exchange(&mut store, Vec::from_iter(frame));
     }
@@ -128,7 +135,10 @@ impl Model {
                     error: None,
                 }))
             }
-            Request::Read(v1::ReadMark { from, up_to, .. }) => {
+            Request::Read(mark) => {
+                let v1::ReadMark { from, up_to, .. } = mark;
+                let expected_ref = self.refs.get(&up_to?.seq);
+                assert_eq!(mark.message_ref.as_ref(), expected_ref);
                 self.read_mark = Some(up_to?.seq);
                 Some(Frame::Read(v1::ReadResponse {
                     from,
@@ -158,7 +168,7 @@ impl Model {
             ["respond", name, result, _] => {
                 let send = &self.attempts[name];
                 self.positions.insert(send.producer_id, send.position);
-                response(send, status(result), cursor(seqs.next()?), None)
+                response(send, status(result), message_ref(seqs.next()?), None)
             }
             ["reject", name, code] => {
                 let send = &self.attempts[name];
@@ -175,8 +185,8 @@ impl Model {
                 ..v1::Goodbye::default()
             }),
             ["entries", ..] => Frame::Entries(v1::Entries {
-                own: ranges(words, "own"),
-                skipped: [ranges(words, "skipped"), ranges(words, "own")].concat(),
+                own: ranges(words, "own", 0),
+                skipped: [ranges(words, "skipped", 0), ranges(words, "own", 0)].concat(),
                 ..frame(seqs.map(|seq| (seq, text_from_bob(seq, &seq.to_string()))))
             }),
             ["receipt", result, ..] => {
@@ -185,9 +195,9 @@ impl Model {
                     peer: self.chat.clone(),
                     status: status(result).into(),
                     incarnation: 1,
-                    up_to_seq: seqs.next().unwrap_or(0),
-                    ranges: ranges(words, "exactly"),
-                    lost: ranges(words, "lost"),
+                    up_to_seq: seqs.next().map_or(0, |seq| REF_BASE + seq),
+                    ranges: ranges(words, "exactly", REF_BASE),
+                    lost: ranges(words, "lost", REF_BASE),
                 };
                 Frame::Receipts(v1::Receipts {
                     receipts: vec![receipt],
@@ -250,14 +260,15 @@ impl Model {
         for option in options {
             match Vec::from_iter(option.split(':'))[..] {
                 ["id", id] => envelope.id = id.into(),
-                ["ref", seq] => envelope.message_ref = cursor(seq.parse().unwrap()),
+                ["ref", seq] => envelope.message_ref = message_ref(seq.parse().unwrap()),
+                ["sent", time] => envelope.sent_at_ms = time.parse().unwrap(),
                 ["kind", kind] => envelope.kind = kind.parse().unwrap(),
                 ["redacted"] => envelope.is_redacted = true,
                 [name, author, seq] => {
                     envelope.relates_to = Some(Box::new(v1::Reference {
                         relation: relation(name).into(),
                         author: author.into(),
-                        message_ref: cursor(seq.parse().unwrap()),
+                        message_ref: message_ref(seq.parse().unwrap()),
                     }));
                 }
                 _ => panic!("unknown option"),
@@ -388,7 +399,7 @@ impl Model {
         assert_eq!(send.excluded, excluded);
         assert_eq!(
             send.relates_to.and_then(|target| target.message_ref),
-            target.parse().ok().and_then(cursor)
+            target.parse().ok().and_then(message_ref)
         );
         assert_eq!(
             send.position,
@@ -450,7 +461,7 @@ fn response(
         status: status.into(),
         message_ref,
         error,
-        last_removal_seq: 0,
+        ..v1::SendResponse::default()
     })
 }
 
@@ -471,14 +482,14 @@ fn error(name: &str) -> v1::Error {
     }
 }
 
-fn ranges(words: &[&str], name: &str) -> Vec<v1::Range> {
+fn ranges(words: &[&str], name: &str, base: u64) -> Vec<v1::Range> {
     let bounds = words
         .iter()
         .filter_map(|word| word.strip_prefix(name)?.strip_prefix(':')?.split_once('-'));
     bounds
         .map(|(first, last)| v1::Range {
-            first: first.parse().unwrap(),
-            last: last.parse().unwrap(),
+            first: base + first.parse::<u64>().unwrap(),
+            last: base + last.parse::<u64>().unwrap(),
         })
         .collect()
 }

@@ -14,6 +14,7 @@ use crate::store::{Store, Transaction};
 use crate::{Message, Result};
 
 const KEY: Key = Key([7; 32]);
+const REF_BASE: u64 = 460_000_000_000_000;
 const NOW_MS: i64 = 9_000_000;
 
 impl Store {
@@ -47,6 +48,11 @@ fn cursor(seq: u64) -> Option<v1::Cursor> {
     })
 }
 
+/// Returns a message ref that differs from every queue position.
+fn message_ref(number: u64) -> Option<v1::Cursor> {
+    cursor(REF_BASE + number)
+}
+
 fn text_from_bob(seq: u64, text: &str) -> Envelope {
     Envelope {
         id: seq.to_string(),
@@ -54,6 +60,7 @@ fn text_from_bob(seq: u64, text: &str) -> Envelope {
         kind: Kind::Text.into(),
         body: text.to_owned().into(),
         sent_at_ms: NOW_MS as u64,
+        message_ref: message_ref(seq),
         ..Envelope::default()
     }
 }

@@ -42,7 +42,7 @@ pub struct Message {
     pub reply: Option<Quote>,
     /// Emoji by user id.
     pub reactions: HashMap<String, String>,
-    /// Position in the recipient's queue or in the group, once the server has accepted it.
+    /// Identifies the message in its chat, together with its author. Unset until it is accepted.
     pub message_ref: Option<Cursor>,
     /// Position in this user's queue. Unset for messages that this device has sent.
     pub queue_position: Option<Cursor>,

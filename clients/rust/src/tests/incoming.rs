@@ -200,7 +200,12 @@ async fn read_mark_waits_for_ack() {
     let mut server = MockServer::start().await;
     let client = attached_client(&server);
     let mut session = server.welcome().await;
-    let mark_read = async { with_timeout(client.mark_read("bob", cursor(2))).await };
+    let position = crate::ReadPosition {
+        chat: "bob".to_owned(),
+        message_ref: Some(cursor(700)),
+        up_to: cursor(2),
+    };
+    let mark_read = async { with_timeout(client.mark_read(position)).await };
     let serve = async {
         session.assert_silent_for(Duration::from_millis(60)).await;
         client.ack(cursor(2));
@@ -212,6 +217,7 @@ async fn read_mark_waits_for_ack() {
                 panic!("expected a read mark, got {mark:?}");
             };
             assert_eq!(mark.up_to, Some(wire_cursor(2)));
+            assert_eq!(mark.message_ref, Some(wire_cursor(700)));
             session
                 .send_frame(server_frame::Frame::Read(v1::ReadResponse {
                     from: mark.from,

@@ -216,7 +216,8 @@ class EntryHandler {
     if (!this.isHistory && isHistorySignal(this.envelope, this.account.user))
       return this.#storeHistorySignal(device, new Uint8Array(this.envelope.body))
     const chat = group || to || from
-    return chat ? this.#handleMessage(chat) : undefined
+    const { messageRef } = this.envelope
+    return chat && messageRef ? this.#handleMessage(chat, fromWire(messageRef)) : undefined
   }
 
   /** Records the incarnation of the group that the entry comes from. */
@@ -232,18 +233,17 @@ class EntryHandler {
     this.tx.put('historySignals', { seq: this.queuePosition.seq, device, body })
   }
 
-  async #handleMessage(chat: string): Promise<string | undefined> {
+  async #handleMessage(chat: string, messageRef: Cursor): Promise<string | undefined> {
     const by = this.envelope.isModeration ? MODERATOR : this.envelope.from
     const meaning = meaningOf(this.envelope)
     switch (meaning.type) {
       case 'post': {
         const content = toContent(meaning.body, by)
-        return content && this.#append(chat, content, meaning.replyTo)
+        return content && this.#append(chat, messageRef, content, meaning.replyTo)
       }
       case 'revision': {
         const { target, text } = meaning
-        const seq = Number(this.envelope.messageRef?.seq ?? this.queuePosition.seq)
-        const version = { seq, sentAtMs: Number(this.envelope.sentAtMs) }
+        const version = { seq: messageRef.seq, sentAtMs: Number(this.envelope.sentAtMs) }
         const revision = { relation: target.relation, by, text, version }
         const { user } = this.account
         const ownerSinceMs = Number(this.envelope.ownerSinceMs)
@@ -259,10 +259,14 @@ class EntryHandler {
     }
   }
 
-  async #append(id: string, content: Content, relatesTo: RelatesTo | undefined): Promise<string> {
+  async #append(
+    id: string,
+    messageRef: Cursor,
+    content: Content,
+    relatesTo: RelatesTo | undefined,
+  ): Promise<string> {
     const { tx, envelope, queuePosition } = this
     const chat = await getOrCreateChat(tx, id, this.nowMs)
-    const messageRef = envelope.messageRef ? fromWire(envelope.messageRef) : queuePosition
     const dedupKey = {
       sentAtMs: Number(envelope.sentAtMs),
       chat: id,
@@ -332,11 +336,7 @@ class EntryHandler {
         (chat.unread > 0 ? (chat.unreadBytes ?? 0) : 0) +
         (content.type === 'file' ? content.file.sizeBytes : 0)
       chat.unread += 1
-      chat.lastIncoming = {
-        sortKey: message.sortKey,
-        queuePosition,
-        messageRef: isGroup(id) ? messageRef : undefined,
-      }
+      chat.lastIncoming = { sortKey: message.sortKey, queuePosition, messageRef }
     }
     await maybeAutoDownload(tx, chat, message)
     appendMessage(tx, chat, message)
@@ -359,11 +359,7 @@ class EntryHandler {
     if (!this.#isOwn && chat.lastIncoming) {
       tx.put('chats', {
         ...chat,
-        lastIncoming: {
-          ...chat.lastIncoming,
-          queuePosition,
-          messageRef: isGroup(chat.id) ? messageRef : undefined,
-        },
+        lastIncoming: { ...chat.lastIncoming, queuePosition, messageRef },
         readUpTo: undefined,
       })
       this.staleReadMarks.add(chat.id)

@@ -45,7 +45,7 @@ export function revise(
   const key = relation === Relation.REACTION ? by : ''
   const last = versions?.[key]
   // A response, an archive and the copies from other devices can overtake each other.
-  if (version && last && !isNewer(version, last)) return original
+  if (version && last && !isNewer(chat, version, last)) return original
   const message = version ? { ...original, versions: { ...versions, [key]: version } } : original
   if (relation === Relation.REACTION && isEmoji(text)) {
     const { [by]: _, ...others } = message.reactions ?? {}
@@ -111,9 +111,9 @@ export function toRevision(row: OutboxRow, by: string, seq?: number): Revision {
   }
 }
 
-function isNewer(version: Version, last: Version): boolean {
-  // Seqs on different sides of a restore or a block are not comparable.
-  const isComparable = Math.abs(version.seq - last.seq) < JUMP_SEQS_MIN
+function isNewer(chat: string, version: Version, last: Version): boolean {
+  // A group's seqs on different sides of a restore are not comparable.
+  const isComparable = !isGroup(chat) || Math.abs(version.seq - last.seq) < JUMP_SEQS_MIN
   return isComparable || version.sentAtMs === last.sentAtMs
     ? version.seq > last.seq
     : version.sentAtMs > last.sentAtMs

@@ -108,7 +108,7 @@ export interface ReadPosition {
   sortKey: number
   /** Position in this user's queue. */
   queuePosition: Cursor
-  /** For a group message, its position within the group. */
+  /** Unset for a mark that only accepts a group. */
   messageRef?: Cursor
 }
 
@@ -255,8 +255,8 @@ export interface Message {
   sentAtMs?: number
   content: Content
   /**
-   * Position in the recipient's queue or in the group. Replies, reactions, edits and deletions use
-   * it to identify this message.
+   * Identifies this message in its chat, together with its author. Receipts, replies, reactions,
+   * edits and deletions use it.
    */
   messageRef?: Cursor
   /** Position in this user's queue. Unset for notices and for messages sent by this device. */
@@ -299,7 +299,7 @@ export const NOTICE_SIDE = 2
 /** A row of the index that maps message refs to stored messages. */
 export interface MessageRefRow {
   chat: string
-  /** 1 for refs in the peer's queue; 0 for refs in this user's queue and in groups. */
+  /** 1 for this user's direct messages; 0 for the peer's messages and in groups. */
   side: 0 | 1 | typeof NOTICE_SIDE
   incarnation: number
   seq: number

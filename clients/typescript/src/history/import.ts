@@ -11,6 +11,7 @@ import { JUMP_SEQS_MIN, rebase } from '../core/revisions.js'
 import { type Cursor, fromWire } from '../core/session.js'
 import {
   type Chat,
+  getMetadata,
   isGroup,
   type Message,
   type MessageRefRow,
@@ -108,7 +109,7 @@ class ChatImporter {
   #receipts: ReceiptRange[] = []
   /** The sort keys between this one and `ceiling` are known to be unused. */
   #floor = Infinity
-  /** Whether this device has a message of the chat that was accepted after a restore. */
+  /** Whether this device or the archive has an entry that was queued after a restore. */
   #hasJump = false
 
   constructor(
@@ -124,11 +125,8 @@ class ChatImporter {
     const { tx, chat } = this
     const range = { first: [chat.id], last: [chat.id, Infinity] }
     this.#receipts = await tx.scan('receiptRanges', range)
-    for (const side of [0, 1]) {
-      const refs = { first: [chat.id, side], last: [chat.id, side, Infinity] }
-      const [last] = await tx.scan('messageRefs', { ...refs, reverse: true, limit: 1 })
-      this.#hasJump ||= (last?.seq ?? 0) >= JUMP_SEQS_MIN
-    }
+    const positions = [await getMetadata(tx, 'cursor'), ...messages.map((it) => it.queuePosition)]
+    this.#hasJump = positions.some((position) => (position?.seq ?? 0) >= JUMP_SEQS_MIN)
     // The other device may have received a message before this device got its send response.
     const unconfirmedIds = new Set((await tx.scan('outbox', range)).map(({ id }) => id))
     const items = messages.flatMap((archived) => {
@@ -187,9 +185,9 @@ class ChatImporter {
 
   /** Returns this device's copy of a message that may have had another ref before a restore. */
   async #findResent(message: Message): Promise<Message | undefined> {
-    const { sentAtMs, chat, author, id, messageRef } = message
-    // A scan per message is slow, so it is limited to the chats that a restore has affected.
-    if (!sentAtMs || !(this.#hasJump || (messageRef?.seq ?? 0) >= JUMP_SEQS_MIN)) return undefined
+    const { sentAtMs, chat, author, id } = message
+    // A scan per message is slow, so it is limited to accounts that a restore has affected.
+    if (!sentAtMs || !this.#hasJump) return undefined
     const prefix = [sentAtMs, chat, author]
     const rows = await this.tx.scan('dedup', { first: prefix, last: [...prefix, Infinity] })
     const row = rows.find((row) => row.id === id)
@@ -206,11 +204,7 @@ class ChatImporter {
     if (sentAtMs) this.tx.put('dedup', { sentAtMs, chat: chat.id, author, device: 0, id, sortKey })
     chat.lastSortKey = Math.max(chat.lastSortKey ?? sortKey, sortKey)
     if (chat.unread > 0 && !isOwn && queuePosition)
-      chat.lastIncoming ??= {
-        sortKey,
-        queuePosition,
-        messageRef: isGroup(chat.id) ? messageRef : undefined,
-      }
+      chat.lastIncoming ??= { sortKey, queuePosition, messageRef }
   }
 
   /** Applies the receipts that reached this device before the message did. */

@@ -225,6 +225,9 @@ metrics! {
     Counter CONSISTENCY_CHECKS = "roost_replica_consistency_checks_total", Count, by "result";
         "Consistency checks of this node's replicas, by result: match, mismatch (must never \
          happen), or incomplete (a replica was down or too slow)."
+    Counter INVARIANT_FAILURES = "roost_replica_invariant_failures_total", Count;
+        "Transactions in which the state machine wrote a row that breaks an invariant. Must never \
+         happen; the log names the rule."
     Counter RESTARTS = "roost_replica_restarts_total", Count;
         "Replicas on this node that were restarted because their Raft task died."
     Counter RESIGNATIONS = "roost_replica_resignations_total", Count, by "reason";

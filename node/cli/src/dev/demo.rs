@@ -15,7 +15,8 @@ use roost_admin_client::Admin;
 use roost_base::config::Token;
 use roost_base::ids::user_hash;
 use roost_client::{
-    AttachOptions, Client, Credentials, Cursor, Incoming, Options, SendOptions, SendResult, Status,
+    AttachOptions, Client, Credentials, Delivery, Incoming, Options, SendOptions, SendResult,
+    Status,
 };
 use roost_dev_cluster::{Cluster, Config, reserve_ports};
 use tokio::time::{sleep, timeout};
@@ -112,7 +113,7 @@ impl Demo {
 
         wait_for_status(&ann, &responses, Status::Delivered).await?;
         self.print(&format!("Ann sees two ticks on all {MESSAGES}: delivered"))?;
-        bob.mark_read(ANN, last).await?;
+        bob.mark_read(&last).await?;
         wait_for_status(&ann, &responses, Status::Read).await?;
         self.print("Ann sees that Bob has read them")?;
         Ok(self.print("nothing was lost")?)
@@ -191,17 +192,17 @@ pub(super) async fn add_account(admin: &Admin, user: &str) -> Result<Credentials
 
 /// Receives and acknowledges all messages, and returns the last one's cursor. Fails if a message is
 /// missing, repeated or out of order.
-async fn receive_in_order(client: &Client) -> Result<Cursor> {
+async fn receive_in_order(client: &Client) -> Result<Delivery> {
     let mut entries = client.entries();
     let mut last = None;
     for expected in (1..=MESSAGES).map(body) {
-        let cursor = match entries.next().await {
-            Some(Incoming::Delivery(entry)) if entry.envelope.body == expected => entry.cursor(),
+        let entry = match entries.next().await {
+            Some(Incoming::Delivery(entry)) if entry.envelope.body == expected => entry,
             Some(other) => bail!("expected {expected}, but received {other:?}"),
             None => bail!(client.ended().await),
         };
-        client.ack(cursor);
-        last = Some(cursor);
+        client.ack(entry.cursor());
+        last = Some(entry);
     }
     last.context("no messages arrived")
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use roost_base::ids::UserId;
 use roost_client::{
-    AttachOptions, Client, EphemeralEvent, Error, Event, Incoming, Kind, MessageSource, Presence,
+    AttachOptions, Client, EphemeralEvent, Error, Event, Incoming, Kind, Presence, ReadPosition,
     SendHandle, SendOptions, SendResult, Status, ephemeral_event,
 };
 use tokio::time::timeout;
@@ -100,8 +100,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 }
                 client.ack(incoming.cursor());
                 if let Incoming::Delivery(delivery) = incoming {
-                    let source = MessageSource::from(&delivery.envelope);
-                    read_marks.push(client.mark_read(source, delivery.cursor()));
+                    read_marks.push(client.mark_read(ReadPosition::from(&delivery)));
                 }
             }
             Some(ephemeral) = ephemeral_events.next() => {

@@ -11,7 +11,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use roost_client::wire::v1::Envelope;
 use roost_client::{
     AttachOptions, Client, ConnectionState, Cursor, Entries, Error, File, Incoming, Lagged,
-    MessageSource, Receipt, message_file,
+    ReadPosition, Receipt, message_file,
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -65,10 +65,10 @@ pub(crate) struct Args {
     #[arg(long)]
     receipts: bool,
     /// Print one JSON object per line. Entries have the fields seq, id, from, device, kind, body or
-    /// body_base64, and sent_at_ms, plus `to` if sent by another of this user's devices, `group`
-    /// if sent to a group, and `custom` for a custom message. Receipts have the fields receipt,
-    /// peer, incarnation, up_to_seq, exactly and lost. For `roost send --reply` and similar
-    /// options, use the entry's `message_ref` if present, otherwise its `seq`.
+    /// body_base64, sent_at_ms and accepted_ms, plus `to` if sent by another of this user's
+    /// devices, `group` if sent to a group, and `custom` for a custom message. Receipts have the
+    /// fields receipt, peer, incarnation, up_to_seq, exactly and lost. Receipts, `roost send
+    /// --reply` and similar options use a message's `message_ref`, not its `seq`.
     #[arg(long)]
     json: bool,
 }
@@ -79,7 +79,7 @@ struct PrintState {
     /// Cursor up to which all entries have been printed and can be acknowledged.
     ack_cursor: Option<Cursor>,
     /// The last message from each sender or group in this batch.
-    sources: Vec<(MessageSource, Cursor)>,
+    read_positions: Vec<ReadPosition>,
     /// The files in this batch, with their senders.
     files: Vec<(String, File)>,
 }
@@ -128,8 +128,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                 if let Some(cursor) = print_state.ack_cursor.filter(|_| !args.no_ack) {
                     client.ack(cursor);
                 }
-                for (from, cursor) in print_state.sources.drain(..).filter(|_| args.read) {
-                    read_marks.push(client.mark_read(from, cursor));
+                for position in print_state.read_positions.drain(..).filter(|_| args.read) {
+                    read_marks.push(client.mark_read(position));
                 }
             }
             Some(mark_result) = read_marks.next(), if !read_marks.is_empty() => {
@@ -269,10 +269,10 @@ impl PrintState {
                 )?;
                 self.message_count += 1;
                 self.record_file(&delivery.envelope);
-                let source = MessageSource::from(&delivery.envelope);
-                self.sources
-                    .retain(|(existing, _)| existing.name() != source.name());
-                self.sources.push((source, cursor));
+                let position = ReadPosition::from(delivery);
+                self.read_positions
+                    .retain(|existing| existing.chat != position.chat);
+                self.read_positions.push(position);
             }
             Incoming::Copy(copy) => {
                 writeln!(out, "{}", message_output::format_delivery(copy, args.json))?;

@@ -9,7 +9,6 @@ use roost_client::{
     Cursor, Delivery, Envelope, Kind, LOST_RANGE_MIN, Receipt, Relation, SendResult, Status,
     message_text,
 };
-use roost_state::shard::DROPPED_SEQ_MIN;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -73,11 +72,7 @@ impl SendOutput {
             id: response.id.clone(),
             to: response.to.clone(),
             status: status_name(response.status),
-            // Do not reveal to senders that they are blocked.
-            seq: response
-                .message_ref
-                .map(|message_ref| message_ref.seq)
-                .filter(|seq| *seq < DROPPED_SEQ_MIN),
+            seq: response.message_ref.map(|message_ref| message_ref.seq),
             code: response
                 .error
                 .as_ref()
@@ -123,10 +118,8 @@ impl SendOutput {
 /// group, it is the same for all members.
 pub(crate) fn format_delivery(delivery: &Delivery, as_json: bool) -> String {
     let envelope = &delivery.envelope;
-    let seq = envelope
-        .message_ref
-        .map_or(delivery.seq, |message_ref| message_ref.seq);
     if !as_json {
+        let seq = envelope.message_ref.unwrap_or_default().seq;
         let body = format_body(envelope);
         let to = if envelope.to.is_empty() {
             &envelope.group
@@ -159,6 +152,7 @@ pub(crate) fn format_delivery(delivery: &Delivery, as_json: bool) -> String {
             Kind::Text | Kind::Unspecified => "text",
         },
         "sent_at_ms": envelope.sent_at_ms,
+        "accepted_ms": envelope.accepted_ms,
     });
     if !envelope.to.is_empty() {
         fields["to"] = envelope.to.clone().into();

@@ -25,12 +25,11 @@ use roost_base::metrics;
 use roost_base::problems::Code;
 use roost_proto::peer::{HealthProbe, Request, request, response};
 use roost_proto::storage::{
-    Bootstrap, BootstrapPlan, ClusterState, Outcome, RaiseFeatureLevel, UpdateNode, command,
-    outcome,
+    Bootstrap, BootstrapPlan, Outcome, RaiseFeatureLevel, UpdateNode, command, outcome,
 };
 use roost_state::meta::AUTO_RAISE_DELAY_MS;
-use roost_state::storage::keys::Key;
-use roost_state::storage::value;
+use roost_state::rows::{self, View as _};
+use roost_state::shard::read::Reader;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::context::{NodeContext, Placement};
@@ -288,7 +287,7 @@ impl Controller {
         };
         let view = meta.view();
         let cluster_state =
-            value::get::<ClusterState>(view.store().as_ref(), &Key::Cluster(view.prefix()));
+            Reader::new(view.store().as_ref(), view.prefix()).get(rows::Cluster, ());
         if let Ok(None) = cluster_state {
             let bootstrap = command::Command::Bootstrap(Bootstrap {
                 plan: Some(self.plan.clone()),

@@ -466,7 +466,7 @@ impl Replica {
         };
         let mut request = request;
         if let Some(cursor) = &mut request.cursor {
-            if cursor.incarnation != row.incarnation || cursor.seq >= row.next_seq {
+            if cursor.incarnation != row.incarnation || cursor.seq >= row.queue.next_seq {
                 return Ok(rejected_response(rejection(
                     Code::BadCursor,
                     "the cursor does not belong to this queue; reconnect without a cursor",
@@ -474,7 +474,7 @@ impl Replica {
             }
             cursor.seq = cursor.seq.max(device.cursor_seq);
         }
-        let latest_revision = row.next_revision.saturating_sub(1);
+        let latest_revision = row.receipts.next_revision.saturating_sub(1);
         let receipts_after = match (request.receipts_after, request.cursor) {
             (Some(after), _) => after.min(latest_revision),
             (None, Some(_)) => acked_revision

@@ -13,10 +13,10 @@ use roost_proto::peer::{
 };
 use roost_proto::storage::{ClusterEpoch, ClusterState, Device, Media, User};
 use roost_proto::v1::{self, Code, Cursor, ephemeral_event};
+use roost_state::rows::{self, Row as _, View as _};
 use roost_state::shard::read::{Reader, authorized_queries};
 use roost_state::storage;
-use roost_state::storage::keys::Key;
-use roost_state::storage::{Read, value};
+use roost_state::storage::value;
 
 use super::delivery::device_rejection;
 use super::{Error, Replica, reader, rejection};
@@ -104,9 +104,9 @@ impl Replica {
             has_other_devices: row.devices.len() > 1,
             device: device.device,
             is_lookup_budget_exhausted: self.is_lookup_budget_exhausted(&request.user)?,
-            newest_seq: row.next_seq - 1,
-            lost_seqs: row.lost_seqs.clone(),
-            owner_since_ms: row.owner_since_ms,
+            newest_seq: row.queue.next_seq - 1,
+            lost_seqs: row.queue.lost_seqs.clone(),
+            owner_since_ms: row.owner.since_ms,
         })
     }
 
@@ -336,9 +336,9 @@ impl Replica {
     pub(super) async fn read_cluster(&self, known_epoch: u64) -> Result<ClusterState, Error> {
         self.barrier.confirm().await?;
         let view = self.view();
-        let key = Key::Cluster(view.prefix());
-        let cluster = cluster_since(view.store().as_ref(), &key, known_epoch)
-            .map_err(|error| self.handle_read_error(error))?;
+        let reader = Reader::new(view.store().as_ref(), view.prefix());
+        let cluster =
+            cluster_since(&reader, known_epoch).map_err(|error| self.handle_read_error(error))?;
         // If the row is missing, the meta shard's first command is still in flight.
         cluster.ok_or(Error::Unknown)
     }
@@ -392,17 +392,19 @@ fn not_authenticated(error: v1::Error) -> AuthenticateResponse {
 /// Returns the cluster row, or only its epoch if that equals `known_epoch`. In a large cluster, the
 /// row is several megabytes.
 fn cluster_since(
-    store: &(impl Read + ?Sized),
-    key: &Key<'_>,
+    reader: &Reader<'_>,
     known_epoch: u64,
 ) -> Result<Option<ClusterState>, storage::Error> {
-    let latest: Option<ClusterEpoch> = value::get(store, key)?;
-    match latest {
-        Some(ClusterEpoch { epoch }) if epoch == known_epoch => Ok(Some(ClusterState {
+    let key = rows::Cluster.key(reader.prefix(), ());
+    let Some(row) = reader.get_raw(&key)? else {
+        return Ok(None);
+    };
+    match value::decode(rows::Cluster::NAME, &key, row.clone())? {
+        ClusterEpoch { epoch } if epoch == known_epoch => Ok(Some(ClusterState {
             epoch,
             ..ClusterState::default()
         })),
-        _ => value::get(store, key),
+        _ => value::decode(rows::Cluster::NAME, &key, row).map(Some),
     }
 }
 
@@ -421,18 +423,22 @@ mod tests {
             replica: ReplicaId(1),
             generation: 1,
         };
-        let key = Key::Cluster(prefix);
+
         let cluster = ClusterState {
             cluster_id: "one".to_owned(),
             epoch: 7,
             ..ClusterState::default()
         };
         let store = MemoryStore::new();
-        let mut batch = Batch::default();
-        batch.put_row(&key, &cluster);
-        store.write(batch).expect("failed to write the batch");
-        let since =
-            |epoch| cluster_since(&store, &key, epoch).expect("failed to read the cluster row");
+        let txn = rows::Txn::new(&store, prefix);
+        txn.put(rows::Cluster, (), cluster.clone());
+        store
+            .write(Batch(txn.into_ops()))
+            .expect("failed to write the batch");
+        let since = |epoch| {
+            cluster_since(&Reader::new(&store, prefix), epoch)
+                .expect("failed to read the cluster row")
+        };
         for other_epoch in [0, 6, 8] {
             assert_eq!(since(other_epoch), Some(cluster.clone()));
         }

@@ -1,10 +1,10 @@
 //! Tracks key ranges in which messages and user names were deleted but may still exist in files.
 //!
 //! In memory, there is one range per series of rows (a queue, a user's receipts, or the outbox rows
-//! for a destination), and one per range deletion. Other individual rows are tracked only if they
-//! name a user; RocksDB's own compactions remove the rest.
+//! for a destination), and one per range deletion. Other individual rows are tracked only if their
+//! type is purged promptly; RocksDB's own compactions remove the rest.
 //!
-//! On disk, there is only one row (`Key::DeletedRange`) per [section](keys::section_of). It is
+//! On disk, there is only one row (`Key::DeletedRange`) per [section](rows::section_of). It is
 //! written together with the section's first deletion, and removed by the [purge](super::purge).
 //! A restarted node purges these sections entirely.
 //!
@@ -17,6 +17,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use roost_state::rows;
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, Column, Error, Op, Rows, keys, value};
 
@@ -95,10 +96,10 @@ impl DeletedRanges {
         for op in &batch.0 {
             match op {
                 Op::Delete(Column::State, key) => {
-                    if let Some(series) = keys::series_of(key) {
+                    if let Some(series) = rows::series_of(key) {
                         let row = key.clone()..[&key[..], &[0]].concat().into();
                         pending.add(Column::State, row, Some(series.start), &mut rows);
-                    } else if let Some(row) = keys::user_data_row(key) {
+                    } else if let Some(row) = rows::purged_row(key) {
                         pending.add(Column::State, row, None, &mut rows);
                     }
                 }
@@ -111,8 +112,8 @@ impl DeletedRanges {
                         states.push((range.clone(), pending.next_snapshot));
                         states.truncate(STATES_MAX);
                     }
-                    if *column == Column::State && keys::is_user_key(&range.start) {
-                        for range in keys::time_ordered_rows(&range.start) {
+                    if *column == Column::State && rows::is_user_key(&range.start) {
+                        for range in rows::purged_with_erasure(&range.start) {
                             pending.add(Column::State, range, None, &mut rows);
                         }
                     }
@@ -199,7 +200,7 @@ impl RangeSet {
     }
 
     fn add(&mut self, column: Column, keys: Range<Bytes>, series: Option<Bytes>, rows: &mut Batch) {
-        let section = keys::section_of(column, &keys);
+        let section = rows::section_of(column, &keys);
         let is_single_delete = series.is_some();
         let position = match column {
             Column::State => series.unwrap_or_else(|| keys.start.clone()),
@@ -261,7 +262,11 @@ mod tests {
     }
 
     fn entry(user: usize) -> Bytes {
-        Key::Entry(prefix(user), UserRef::new(&format!("{user:06}")), 7).encode()
+        rows::Row::encode_key(
+            rows::Entry,
+            prefix(user),
+            (UserRef::new(&format!("{user:06}")), 7),
+        )
     }
 
     fn delete(tracker: &DeletedRanges, store: &MemoryStore, user: usize) {
@@ -302,7 +307,7 @@ mod tests {
                 assert!(covers(&ranges, &entry(user)), "user {user}");
                 assert!(!covers(
                     &ranges,
-                    &keys::dedup_entries_of_day(prefix(user), 9).start
+                    &rows::Row::range(rows::DedupEntry, prefix(user), 9_u32).start
                 ));
             }
         }

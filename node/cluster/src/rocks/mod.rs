@@ -215,7 +215,9 @@ impl Engine {
                 // The row is written once and deleted once, so use `SingleDelete`. A compaction can
                 // then drop both records as soon as it sees them together, without waiting until
                 // they reach the bottommost level.
-                Op::Delete(column @ Column::State, key) if keys::is_write_once(key) => {
+                Op::Delete(column @ Column::State, key)
+                    if roost_state::rows::is_write_once(key) =>
+                {
                     writes.single_delete_cf(family(column), key);
                 }
                 Op::Delete(column, key) => writes.delete_cf(family(column), key),
@@ -249,16 +251,6 @@ impl Read for RocksStore {
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let value = self.engine.db.get_cf(self.engine.family(column), key);
         Ok(value.map_err(read_error)?.map(Bytes::from))
-    }
-
-    fn get_many(&self, column: Column, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>, Error> {
-        let family = self.engine.family(column);
-        let values = self.engine.db.batched_multi_get_cf(family, keys, true);
-        let values = values.into_iter().map(|value| {
-            let value = value.map_err(read_error)?;
-            Ok(value.map(|value| Bytes::copy_from_slice(&value)))
-        });
-        values.collect()
     }
 
     fn scan(&self, column: Column, range: Range<Bytes>) -> Rows<'_> {

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
-use roost_base::ids::{DeviceId, ReplicaId, UserHash, UserRef};
+use roost_base::ids::{ReplicaId, UserRef};
+use roost_state::rows::{self, Row as _};
 use roost_state::storage::keys::StatePrefix;
 use roost_state::storage::memory::MemoryStore;
 use tempfile::TempDir;
@@ -493,12 +494,10 @@ impl Bodies {
 
 /// Returns the key of an entry, with eight entries per user.
 fn entry(index: u64) -> Bytes {
-    Key::Entry(
+    rows::Entry.encode_key(
         STATE_PREFIX,
-        UserRef::new(&format!("{:06}", index / 8)),
-        index % 8 + 1,
+        (UserRef::new(&format!("{:06}", index / 8)), index % 8 + 1),
     )
-    .encode()
 }
 
 fn delete(store: &RocksStore, entries: impl IntoIterator<Item = u64>) {
@@ -523,56 +522,6 @@ pub(super) fn compact_all(store: &RocksStore) {
             .db
             .compact_range_cf_opt(family, everything.0, everything.1, &options);
     }
-}
-
-/// A batched lookup returns the same results as individual lookups, which matters because dedup
-/// depends on rows *not* being found. Covers rows that exist, never existed, were overwritten, or
-/// were deleted in one of three ways, whether in memory, in files or in both.
-#[test]
-fn get_many_matches_individual_gets() {
-    const ROWS: u64 = 400;
-    let dir = tempfile::tempdir().unwrap();
-    let store = open(dir.path()).unwrap();
-    let sender = |index: u64| {
-        let hash = |number: u64| UserHash(u128::from(number).to_be_bytes());
-        Key::Sender(STATE_PREFIX, hash(index / 8), hash(index), DeviceId(1)).encode()
-    };
-    let mut requested_keys: Vec<Bytes> = (0..ROWS)
-        .flat_map(|index| [entry(index), sender(index)])
-        .collect();
-    requested_keys.sort_unstable();
-    let assert_same = |phase: &str| {
-        let one_by_one = requested_keys
-            .iter()
-            .map(|key| store.get(Column::State, key));
-        let one_by_one: Vec<_> = one_by_one.map(Result::unwrap).collect();
-        assert!(one_by_one.iter().any(Option::is_some) && one_by_one.iter().any(Option::is_none));
-        let batched = store.get_many(Column::State, &requested_keys).unwrap();
-        assert_eq!(batched, one_by_one, "{phase}");
-    };
-    for round in 0..5u64 {
-        let mut batch = Batch::default();
-        for index in (0..ROWS).filter(|index| (index + round) % 5 < 2) {
-            batch.delete(Column::State, entry(index));
-            batch.put(Column::State, entry(index), format!("{round} {index}"));
-            batch.put(Column::State, sender(index), format!("{round} {index}"));
-        }
-        store.write(batch).unwrap();
-        assert_same("after writing");
-        let mut batch = Batch::default();
-        for index in (0..ROWS).filter(|index| (index + round) % 5 == 1) {
-            batch.delete(Column::State, entry(index));
-            batch.delete(Column::State, sender(index));
-        }
-        batch.delete_range(Column::State, sender(50 * round)..sender(50 * round + 30));
-        store.write(batch).unwrap();
-        assert_same("after deleting");
-        let family = store.engine.family(Column::State);
-        store.engine.db.flush_cf(family).unwrap();
-        assert_same("in files");
-    }
-    compact_all(&store);
-    assert_same("on the bottommost level");
 }
 
 /// Returns the table files of the state column family, with their sizes in bytes.
@@ -755,7 +704,9 @@ fn purge_finishes_next_to_point_reads() {
             }
         });
         while !purges.is_finished() {
-            store.get_many(Column::State, &keys).unwrap();
+            for key in &keys {
+                store.get(Column::State, key).unwrap();
+            }
         }
     });
 }
@@ -787,8 +738,9 @@ fn short_lived_entries_do_not_cause_rewrites() {
     Bodies::random(6_000, 1_000).put(&store, Column::State, entry);
     compact_all(&store);
     let before = state_files(&store);
-    let short_lived =
-        |index: u64| Key::Entry(STATE_PREFIX, UserRef::new(&format!("{index:06}")), 9).encode();
+    let short_lived = |index: u64| {
+        rows::Entry.encode_key(STATE_PREFIX, (UserRef::new(&format!("{index:06}")), 9))
+    };
     let bodies = Bodies::random(750, 200);
     bodies.put(&store, Column::State, short_lived);
     store.sync().unwrap();

@@ -38,7 +38,7 @@ pub fn of(command: &Command) -> Option<(&'static str, Command)> {
         | Command::RemoveAccount(_) | Command::AddDevice(_) | Command::ChangeService(_)
         | Command::SetRegistrationLock(_) | Command::RevokeTokens(_)
         // An account's changes to its own messages and data.
-        | Command::Send(_) | Command::Ack(_) | Command::MarkRead(_) | Command::ReceiptAck(_)
+        | Command::Send(_) | Command::Ack(_) | Command::MarkRead(_)
         | Command::RequestPin(_) | Command::Register(_) | Command::CreateLinkCode(_)
         | Command::RenameDevice(_) | Command::SetBlocked(_) | Command::MergeChatStates(_)
         | Command::SetContact(_) | Command::Subscribe(_) | Command::SetProfile(_)

@@ -34,7 +34,7 @@ use roost_proto::peer::ChargeBudget;
 use roost_proto::peer::charge_budget::Mode;
 use roost_proto::storage::{FanOut, Outcome};
 use roost_proto::v1::{Code, Error};
-use roost_state::shard::groups::group_receipts::MEMBERS_MAX;
+use roost_state::shard::MEMBERS_MAX;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 

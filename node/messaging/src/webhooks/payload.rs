@@ -58,11 +58,15 @@ pub(super) struct Message {
     from: String,
     /// The address of the group, or of the author.
     chat: String,
+    /// The time that the sender claims.
     sent_at_ms: u64,
+    /// The time at which the server accepted the message. The sender cannot choose it.
+    accepted_ms: u64,
     kind: MessageKind,
     /// The text, a file's caption, a custom message's fallback, or a reaction's emoji.
     text: String,
-    /// For a group message, its number in the group.
+    /// The message's number in its group, or among its author's direct messages to the service
+    /// account. Only a group's numbers are consecutive.
     #[serde(skip_serializing_if = "Option::is_none")]
     seq: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -222,6 +226,7 @@ fn to_message(id: String, envelope: &Envelope) -> Option<Message> {
         from: app_id_mapping::address(&envelope.from),
         chat: app_id_mapping::address(&chat_id(envelope)?),
         sent_at_ms: envelope.sent_at_ms,
+        accepted_ms: envelope.accepted_ms,
         kind: MessageKind::Unsupported,
         text: content.text().to_owned(),
         seq: envelope.message_ref.map(|message_ref| message_ref.seq),
@@ -292,6 +297,7 @@ mod tests {
             group: chat.clone(),
             kind: Kind::Text.into(),
             body: "Hello".into(),
+            accepted_ms: 7,
             ..Envelope::default()
         };
         let envelopes = vec![text("user._ann"), text("+4915100000001")];
@@ -324,8 +330,8 @@ mod tests {
     fn payload_uses_app_ids() {
         let message = |id, from| {
             json!({
-                "id": id, "from": from, "chat": "group:team", "sent_at_ms": 0, "kind": "text",
-                "text": "Hello",
+                "id": id, "from": from, "chat": "group:team", "sent_at_ms": 0, "accepted_ms": 7,
+                "kind": "text", "text": "Hello",
             })
         };
         let expected = [

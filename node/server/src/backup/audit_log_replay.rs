@@ -323,11 +323,14 @@ pub(crate) fn run(
             Some((None, verdict)) => return Ok(verdict),
             _ => return Ok(without_account),
         };
-        // An earlier line may have erased the account.
-        let Some(row) = shard.user(UserRef::new(user))?.filter(|row| !row.removed) else {
-            return Ok(without_account);
+        // An earlier line may have erased the account or group.
+        let id = UserRef::new(user);
+        let devices = match shard.user(id)?.filter(|row| !row.removed) {
+            Some(row) => row.devices,
+            None if id.is_group() && shard.group(id)?.0.incarnation > 0 => Vec::new(),
+            None => return Ok(without_account),
         };
-        let has_device = row.devices.iter().any(|it| match line.device {
+        let has_device = devices.iter().any(|it| match line.device {
             Some(number) => it.device == number,
             None => it.name == line.name,
         });
@@ -356,7 +359,7 @@ fn position(line: &AuditRecord) -> Option<&Position> {
     }
 }
 
-/// Resolves account names, which are user ids or their hashes, to the shard's accounts.
+/// Resolves account names, which are user ids or their hashes, to the shard's accounts and groups.
 fn find_users<'a>(
     shard: &Reader<'_>,
     secret: &ClusterSecret,
@@ -364,19 +367,26 @@ fn find_users<'a>(
 ) -> Result<BTreeMap<String, UserId>> {
     let requested_names: BTreeSet<&String> = names.collect();
     let mut users = BTreeMap::new();
-    let mut after = None;
-    while !requested_names.is_empty() {
-        let page = shard.list_users(after.as_ref(), PAGE_SIZE)?;
-        for (user, _) in &page {
-            let names = [user.to_string(), audit_log::audit_id(secret, user.as_str())];
-            let names = names
-                .into_iter()
-                .filter(|name| requested_names.contains(name));
-            users.extend(names.map(|name| (name, user.clone())));
-        }
-        after = page.into_iter().last().map(|(user, _)| user);
-        if after.is_none() {
-            break;
+    for is_group in [false, true] {
+        let mut after = None;
+        while !requested_names.is_empty() {
+            let mut page = if is_group {
+                shard.list_groups(after.as_ref(), PAGE_SIZE)?
+            } else {
+                let page = shard.list_users(after.as_ref(), PAGE_SIZE)?;
+                page.into_iter().map(|(user, _)| user).collect()
+            };
+            for user in &page {
+                let names = [user.to_string(), audit_log::audit_id(secret, user.as_str())];
+                let names = names
+                    .into_iter()
+                    .filter(|name| requested_names.contains(name));
+                users.extend(names.map(|name| (name, user.clone())));
+            }
+            after = page.pop();
+            if after.is_none() {
+                break;
+            }
         }
     }
     Ok(users)

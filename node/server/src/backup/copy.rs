@@ -17,9 +17,10 @@ use roost_cluster::raft::ExportedRows;
 use roost_proto::admin::read_backup_request::Part;
 use roost_proto::admin::{CurrentFiles, OwnedFile, ShardSnapshot};
 use roost_proto::storage::{FileStatus, ManifestFile, Media, ShardManifest};
+use roost_state::rows::{self, Row as _};
 use roost_state::shard::read::describe_file;
-use roost_state::storage::keys::{Key, StatePrefix};
-use roost_state::storage::{Column, keys};
+use roost_state::storage::keys;
+use roost_state::storage::keys::StatePrefix;
 use tokio::time::{Instant, sleep};
 
 use super::current_files::with_late_files;
@@ -246,14 +247,13 @@ fn list_files(chunk: ExportedRows, files: &mut Vec<ManifestFile>) -> Result<()> 
         generation: 0,
     };
     let prefix = keys::generation_range(STATE_PREFIX).start;
-    let first = keys::media(STATE_PREFIX, None).start;
+    let first = rows::Media.range(STATE_PREFIX, ()).start;
     let rows = chunk.rows.into_iter();
     for (key, payload) in rows.filter(|(key, _)| key.starts_with(&first[prefix.len()..])) {
         let key = [&prefix[..], &key].concat();
         let row = Media::decode(payload.unwrap_or_default())?;
-        if let Key::Media(_, owner, id) = Key::decode(Column::State, &key)? {
-            files.extend(describe_file(owner.to_owned(), id.to_owned(), row));
-        }
+        let (owner, id) = rows::Media.decode_key(&key)?;
+        files.extend(describe_file(owner, id, row));
     }
     Ok(())
 }

@@ -95,12 +95,12 @@ fn different_log_produces_different_digest() {
         accepted * 3 > COMMAND_COUNT,
         "only {accepted} commands were accepted"
     );
-    let (time_ms, _) = log.pop().expect("the log is not empty");
+    let (time_ms, _, cleanup) = log.pop().expect("the log is not empty");
     let add = AddDevice {
         user: "erin".to_owned(),
         ..AddDevice::default()
     };
-    log.push((time_ms, Kind::AddDevice(add)));
+    log.push((time_ms, Kind::AddDevice(add), cleanup));
     assert_ne!(
         apply(&command_generator::machine(), &log).0,
         original_digest
@@ -151,7 +151,10 @@ fn run_child(seed: u64, mode: &str) -> Vec<String> {
 
 /// Applies the commands one at a time, in memory. Returns the digest and the kinds of the accepted
 /// commands.
-fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant<Kind>>) {
+fn apply(
+    machine: &impl Machine,
+    log: &[command_generator::Proposed],
+) -> (u128, Vec<Discriminant<Kind>>) {
     let store = MemoryStore::new();
     let prefix = StatePrefix {
         replica: ReplicaId(1),
@@ -159,7 +162,7 @@ fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant
     };
     let mut accepted = Vec::new();
     let mut rest = log;
-    for (_, kind) in log {
+    for (_, kind, _) in log {
         let batch = command_generator::next_batch(&mut rest, 1).expect("each command is a batch");
         let mut txn = Txn::new(&store, prefix);
         let applied = machine.apply(&mut txn, &batch);
@@ -373,7 +376,11 @@ async fn open_rocks(dir: &Path) -> Arc<dyn Store> {
 
 /// Proposes commands in randomly sized batches. Each batch is proposed exactly once, since this
 /// test does not inject failures.
-async fn propose(replicas: &[&RunningReplica], log: &[(u64, Kind)], rng: &mut StdRng) {
+async fn propose(
+    replicas: &[&RunningReplica],
+    log: &[command_generator::Proposed],
+    rng: &mut StdRng,
+) {
     let mut rest = log;
     while let Some(batch) =
         command_generator::next_batch(&mut rest, rng.random_range(1..=BATCH_MAX))
@@ -410,7 +417,7 @@ fn members() -> BTreeMap<ReplicaId, NodeId> {
 }
 
 /// Generates a log with commands of every kind.
-fn generate_log(seed: u64) -> Vec<(u64, Kind)> {
+fn generate_log(seed: u64) -> Vec<command_generator::Proposed> {
     let mut bytes = vec![0; COMMAND_COUNT * 100];
     StdRng::seed_from_u64(seed).fill(&mut bytes[..]);
     command_generator::generate_log(&bytes, COMMAND_COUNT)

@@ -126,9 +126,9 @@ fn selected_failpoints() -> Vec<Failpoint> {
 fn first_seed_to_try(failpoint: Failpoint) -> u64 {
     match failpoint {
         Failpoint::AnyClock => 110,
-        Failpoint::CommitAlone => 4,
+        Failpoint::CommitAlone => 9,
         Failpoint::StaleReads => 96,
-        Failpoint::OutboxNotCopied => 105,
+        Failpoint::OutboxNotCopied => 112,
         Failpoint::RowUnchecked => 25,
         Failpoint::ChildRepeatsRows => 11,
         _ => *SEEDS.start(),

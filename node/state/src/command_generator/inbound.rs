@@ -46,6 +46,7 @@ impl Generator<'_> {
             item: Some(OutboxItem {
                 to,
                 content: Some(content),
+                sender_device: self.rarely_with(Self::device),
             }),
         }
     }
@@ -186,6 +187,7 @@ impl Generator<'_> {
             kind: v1::Kind::Text.into(),
             body: self.body(),
             sent_at_ms: self.now_ms,
+            accepted_ms: self.now_ms,
             to: to.to_owned(),
             message_ref: self.cursor(),
             group: group.to_owned(),

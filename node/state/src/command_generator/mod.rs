@@ -84,6 +84,9 @@ static CONTENTS: LazyLock<Vec<Content>> =
 static MEDIA_STEPS: LazyLock<Vec<Step>> =
     LazyLock::new(|| variants(|change: ChangeMedia| change.step));
 
+/// A command with its proposal time, and the cleanup that the leader attaches before it.
+pub type Proposed = (u64, Kind, Option<Cleanup>);
+
 /// Returns the state machine of the shard that owns all users in the commands.
 #[must_use]
 pub fn machine() -> UserShard {
@@ -104,7 +107,7 @@ pub fn kinds() -> Vec<Kind> {
 /// creating accounts, a group and a cluster, and ends when the bytes run out or it has
 /// `commands_max` commands.
 #[must_use]
-pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
+pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<Proposed> {
     let mut generator = Generator {
         bytes: bytes.iter(),
         now_ms: NOON_MS,
@@ -117,7 +120,7 @@ pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
     };
     let mut log: Vec<_> = initial_commands()
         .into_iter()
-        .map(|kind| (NOON_MS, kind))
+        .map(|kind| (NOON_MS, kind, None))
         .collect();
     log.iter()
         .for_each(|initial_command| generator.apply(initial_command));
@@ -128,7 +131,8 @@ pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
             generator.now_ms += u64::from(generator.byte()) * HOUR_MS / 8;
         }
         let command = generator.command();
-        let next = (generator.now_ms, command);
+        let cleanup = generator.rarely_with(|it| Some(it.cleanup()));
+        let next = (generator.now_ms, command, cleanup);
         generator.apply(&next);
         log.push(next);
     }
@@ -137,16 +141,17 @@ pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
 
 /// Removes up to `size` commands with the same timestamp from the front of a log, and returns them
 /// as a batch.
-pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
+pub fn next_batch(log: &mut &[Proposed], size: usize) -> Option<Batch> {
     let rest = *log;
     let time_ms = rest.first()?.0;
-    let same_time_count = rest
+    // A cleanup is applied first, so it starts a batch.
+    let followers = rest[1..]
         .iter()
-        .take_while(|(command_ms, _)| *command_ms == time_ms)
-        .count();
+        .take_while(|it| it.0 == time_ms && it.2.is_none());
+    let same_time_count = 1 + followers.count();
     let (batch, remaining) = rest.split_at(same_time_count.min(size));
     *log = remaining;
-    let commands = batch.iter().map(|(_, kind)| Command {
+    let commands = batch.iter().map(|(_, kind, _)| Command {
         command: Some(kind.clone()),
     });
     // History is enabled for three days out of five.
@@ -164,7 +169,7 @@ pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
         }),
         feature_level: roost_base::versions::FEATURE_LEVEL,
         commands: commands.collect(),
-        cleanup: None,
+        cleanup: rest[0].2.clone(),
     })
 }
 
@@ -240,7 +245,7 @@ struct Generator<'a> {
 
 /// Value generators.
 impl Generator<'_> {
-    fn apply(&mut self, command: &(u64, Kind)) {
+    fn apply(&mut self, command: &Proposed) {
         let batch = next_batch(&mut std::slice::from_ref(command), 1);
         let mut txn = Txn::new(&self.state, STATE_PREFIX);
         let apply_result = machine().apply(&mut txn, &batch.unwrap_or_default());
@@ -328,6 +333,7 @@ impl Generator<'_> {
         let index = usize::from(self.byte()) % USER_COUNT;
         Recipient {
             left_ms: 0,
+            owner_since_ms: self.rarely_with(|it| it.now_ms),
             user: USERS[index].to_owned(),
             member_number: self.usually(index as u64 + 1),
             joined_at: self.rarely_with(Self::cursor),
@@ -393,7 +399,11 @@ impl Generator<'_> {
     /// Returns a plausible queue cursor, assuming that the messages so far were spread evenly
     /// across users.
     fn cursor(&mut self) -> Option<Cursor> {
-        let likely_seq = self.number_below(self.message_count / USER_COUNT as u64 + 8);
+        let likely_seq = match self.flag() {
+            true => self.number_below(self.message_count / USER_COUNT as u64 + 8),
+            // The ref of a recent direct message.
+            false => crate::time::first_ref(self.now_ms) + self.number_below(4),
+        };
         Some(Cursor {
             incarnation: self.usually(1),
             seq: self.usually(likely_seq),
@@ -433,7 +443,7 @@ impl Generator<'_> {
             Kind::Send(_) => Kind::Send(self.send()),
             Kind::Ack(_) => Kind::Ack(self.ack()),
             Kind::MarkRead(_) => Kind::MarkRead(self.read()),
-            Kind::ReceiptAck(_) => Kind::ReceiptAck(self.receipt_ack()),
+
             Kind::AddDevice(_) => Kind::AddDevice(self.add_device()),
             Kind::RemoveDevice(_) => Kind::RemoveDevice(self.remove_device()),
             Kind::RemoveAccount(_) => Kind::RemoveAccount(self.remove_account()),

@@ -76,7 +76,7 @@ impl Generator<'_> {
         Ack {
             user: read.user.clone(),
             device: read.device,
-            cursor: self.own_cursor(self.user_row.next_seq.saturating_sub(1)),
+            cursor: self.own_cursor(self.user_row.queue.next_seq.saturating_sub(1)),
             read: self.flag().then(|| read.into()),
         }
     }
@@ -100,11 +100,18 @@ impl Generator<'_> {
         }
     }
 
-    pub(super) fn receipt_ack(&mut self) -> ReceiptAck {
+    pub(super) fn cleanup(&mut self) -> Cleanup {
+        Cleanup {
+            outbox_trims: self.sometimes_with(|it| vec![it.outbox_trim()]),
+            receipt_acks: vec![self.receipt_ack()],
+        }
+    }
+
+    fn receipt_ack(&mut self) -> ReceiptAck {
         ReceiptAck {
             user: self.account(),
             device: self.device(),
-            revision: self.number_below(self.user_row.next_revision + 1),
+            revision: self.number_below(self.user_row.receipts.next_revision + 1),
         }
     }
 

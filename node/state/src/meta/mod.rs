@@ -17,17 +17,15 @@ mod tests;
 pub use feature_levels::AUTO_RAISE_DELAY_MS;
 use roost_base::auth::AdminToken;
 use roost_proto::storage::command::Command as Kind;
-use roost_proto::storage::{
-    AppliedState, Batch, Bootstrap, ClusterState, Command, Outcome, RotateAdminToken,
-};
+use roost_proto::storage::{Batch, Bootstrap, ClusterState, Command, Outcome, RotateAdminToken};
 use roost_proto::v1::Code;
 
 use crate::placement;
+use crate::rows;
 use crate::shard::{
     BatchOutcome, Effects, LEAP_DISTANCE_MIN, Leap, Machine, Txn, done, level_after, rejected,
 };
 use crate::storage::Error;
-use crate::storage::keys::Key;
 
 /// The state machine of the meta shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,15 +33,12 @@ pub struct MetaShard;
 
 impl Machine for MetaShard {
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
-        let applied_key = Key::AppliedState(txn.prefix());
-        let cluster_key = Key::Cluster(txn.prefix());
-        let mut applied: AppliedState = txn.hot(&applied_key)?.unwrap_or_default();
+        let mut applied = txn.modify_or_default(rows::Applied, ())?;
         applied.time_ms = applied.time_ms.max(batch.time_ms);
         applied.feature_level = level_after(&applied, batch)?;
-        txn.put_hot(&applied_key, applied.clone());
 
-        let old_cluster: ClusterState = txn.row(&cluster_key)?.unwrap_or_default();
-        let mut cluster = old_cluster.clone();
+        let mut cluster = txn.modify_or_default(rows::Cluster, ())?;
+        let old_cluster = cluster.clone();
         let outcomes = batch.commands.iter();
         let outcomes = outcomes
             .map(|command| dispatch(&mut cluster, command, applied.time_ms))
@@ -54,10 +49,7 @@ impl Machine for MetaShard {
             checks_consistency: batch.commands.iter().any(is_consistency_check),
             ..Effects::default()
         };
-        if cluster != old_cluster {
-            txn.put_row(&cluster_key, &cluster);
-            effects.cluster = Some(cluster);
-        }
+        effects.cluster = (*cluster != old_cluster).then(|| cluster.clone());
         Ok(BatchOutcome { outcomes, effects })
     }
 
@@ -67,10 +59,8 @@ impl Machine for MetaShard {
         _: Leap,
         _: Option<&str>,
     ) -> Result<Option<String>, Error> {
-        let key = Key::Cluster(txn.prefix());
-        if let Some(mut cluster) = txn.row::<ClusterState>(&key)? {
+        if let Some(mut cluster) = txn.modify(rows::Cluster, ())? {
             recover(&mut cluster);
-            txn.put_row(&key, &cluster);
         }
         Ok(None)
     }
@@ -102,15 +92,13 @@ impl Machine for RecoveringMetaShard {
         leap: Leap,
         after: Option<&str>,
     ) -> Result<Option<String>, Error> {
-        let key = Key::Cluster(txn.prefix());
         // Epochs cannot be used to determine which cluster state is newer, because the tail of this
         // log may never have been committed.
-        if let Some(mut cluster) = txn.row::<ClusterState>(&key)? {
+        if let Some(mut cluster) = txn.modify(rows::Cluster, ())? {
             if let Some(token) = &self.admin_token {
                 set_admin_token(&mut cluster, token);
             }
             cluster.active_level = cluster.active_level.max(self.active_level);
-            txn.put_row(&key, &cluster);
         }
         MetaShard.renumber(txn, leap, after)
     }

@@ -12,6 +12,7 @@ use roost_proto::storage::{
 
 use super::*;
 use crate::placement::plan;
+use crate::rows::View as _;
 use crate::storage::keys::StatePrefix;
 use crate::storage::memory::MemoryStore;
 use crate::storage::{Batch as WriteBatch, Store as _};
@@ -83,7 +84,7 @@ impl TestMetaShard {
 
     fn state(&self) -> ClusterState {
         Txn::new(&self.0, STATE_PREFIX)
-            .row(&Key::Cluster(STATE_PREFIX))
+            .get(rows::Cluster, ())
             .unwrap()
             .unwrap()
     }
@@ -766,7 +767,7 @@ fn recovery_does_not_restore_revoked_token() {
     machine
         .renumber(&mut txn, crate::shard::Leap::recovery(0), None)
         .unwrap();
-    let cluster: ClusterState = txn.row(&Key::Cluster(STATE_PREFIX)).unwrap().unwrap();
+    let cluster: ClusterState = txn.get(rows::Cluster, ()).unwrap().unwrap();
     assert_eq!(
         (cluster.epoch, cluster.active_level),
         (1 + LEAP_DISTANCE_MIN, 2)

@@ -5,12 +5,18 @@
 //! use clocks, randomness, the network or tasks. The proposer records the time and the limits in
 //! each batch.
 //!
-//! `state_machine` dispatches each command to a module, which operates on a [`Txn`]. A command that
-//! is rejected as a whole does not change the state. Each command does a bounded amount of work. If
-//! work remains, the outcome sets `more`, a row records the remaining work (`Trim`, or a due
-//! `Expiry`), and the next command of the same kind resumes it.
+//! The directories are layers, and each imports only those before it: `engine`, `queue`,
+//! `delivery`, `accounts`, `groups`, `recovery`, `split`, `commands`, `read`. All use the typed
+//! [`rows`](crate::rows).
+//!
+//! A command that is rejected as a whole does not change the state, except to count an attempt or
+//! to keep the part of its work that its handler documents. Each command does a bounded amount of
+//! work. If work remains, the outcome sets `more`, a row records the remaining work (`Trim`, or a
+//! due `Expiry`), and the next command of the same kind resumes it.
 
 mod accounts;
+mod commands;
+mod delivery;
 mod engine;
 pub mod groups;
 mod queue;
@@ -22,27 +28,26 @@ mod tests;
 
 pub use accounts::app_users::{TOKEN_LIFE_MAX_MS, check_expiry};
 pub use accounts::lookup_budget::{lookup_hash, lookup_wait_ms, too_many_lookups};
-pub use accounts::media::ANY_READER;
 pub use accounts::pubsub::{
     ITEMS_MAX, MESSAGE_IDS_TOPIC, PENDING_RECEIPTS_TOPIC, TOPIC_DEFAULT, TOPIC_PRIVATE,
 };
-pub use accounts::push_eligibility::required_push;
-pub use accounts::push_targets_and_jobs::TOKEN_BYTES_MAX;
 pub use accounts::settings::LINK_TTL_MS;
 pub use accounts::sms_budget::sms_count;
-pub use accounts::webhooks::message_id;
-pub use engine::apply_context::client_time_lag_ms;
-pub(crate) use engine::apply_context::level_after;
+pub use commands::state_machine::{BatchOutcome, Machine, UserShard};
+pub use delivery::media::ANY_READER;
+pub use delivery::push_eligibility::required_push;
+pub use delivery::push_jobs::TOKEN_BYTES_MAX;
+pub use delivery::webhooks::message_id;
+pub(crate) use engine::context::level_after;
 pub use engine::effects::{Effects, SenderUsage, UserUsage};
 pub(crate) use engine::rejection::{done, rejected};
-pub use engine::row_cache::RowCache;
-pub use engine::state_machine::{BatchOutcome, Machine, UserShard};
 pub use engine::timers::{PIN_TTL_MS, expires_ms, is_external};
-pub use engine::txn::Txn;
-pub use engine::uptime::BATCH_INTERVAL_MAX_MS;
 pub use groups::file_recipients::recipient_hash;
-pub use groups::group_state::to_group_member;
+pub use groups::group_state::{MEMBERS_MAX, to_group_member};
 pub use groups::management::NAMES_MAX;
 pub use groups::moderation::MUTED_INDEFINITELY;
-pub use recovery::seq_gaps::{DROPPED_SEQ_MIN, LEAP_DISTANCE_MIN, Leap, SKIPPED_MAX, is_foreign};
-pub use split::SplitCopy;
+pub use queue::seq_gaps::is_foreign;
+pub use split::copy::SplitCopy;
+
+pub use crate::rows::{LEAP_DISTANCE_MIN, Leap, RowCache, SKIPPED_MAX, Txn};
+pub use crate::time::{BATCH_INTERVAL_MAX_MS, client_time_lag_ms};

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::keys::is_write_once;
 use super::{Batch, Column, Error, Op, PurgeStats, Read, Rows, Store, StoreUsage};
+use crate::rows::is_write_once;
 
 type Map = BTreeMap<Bytes, Bytes>;
 
@@ -327,7 +327,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::storage::read_numbered;
 
     fn put(store: &MemoryStore, key: &'static str) {
         let mut batch = Batch::default();
@@ -402,27 +401,6 @@ mod tests {
         let rows: Vec<_> = store.scan(Column::State, range).collect();
         assert_eq!(rows.len(), 1);
         assert_eq!(rows[0].as_ref().unwrap().1, "2");
-    }
-
-    #[test]
-    fn point_lookups_and_scans_return_same_numbered_rows() {
-        let store = MemoryStore::new();
-        let key = |number: u64| Bytes::from(number.to_be_bytes().to_vec());
-        let mut batch = Batch::default();
-        for number in (0..100).filter(|number| number % 3 != 0) {
-            batch.put(Column::State, key(number), "value");
-        }
-        store.write(batch).unwrap();
-        for (start, end) in [(0, 0), (5, 4), (0, 16), (7, 23), (7, 24), (0, 200)] {
-            let rows = read_numbered(&store, start..end, key);
-            let actual: Vec<Bytes> = rows.map(|row| row.unwrap().0).collect();
-            let expected = (start..end.min(100)).filter(|number| number % 3 != 0);
-            assert_eq!(
-                actual,
-                expected.map(key).collect::<Vec<_>>(),
-                "{start}..{end}"
-            );
-        }
     }
 
     #[test]

@@ -104,28 +104,18 @@ pub enum Error {
     },
 }
 
+impl Error {
+    /// Returns the error for a key that this version cannot have written.
+    pub(crate) fn unknown_key() -> Self {
+        Self::Corrupt {
+            row_kind: "key",
+            detail: "no known layout matches".to_owned(),
+        }
+    }
+}
+
 /// An iterator over rows in key order.
 pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Error>> + Send + 'a>;
-
-/// Maximum number of numbered rows that are read with point lookups. For more rows, an iterator is
-/// cheaper because it keeps its position in each file.
-pub const POINT_LOOKUPS_MAX: u64 = 16;
-
-/// Reads rows of the state column family whose keys differ only by a number, in numeric order.
-pub fn read_numbered<'a>(
-    reader: &'a dyn Read,
-    numbers: Range<u64>,
-    key: impl Fn(u64) -> Bytes + Send + 'a,
-) -> Rows<'a> {
-    if numbers.end.saturating_sub(numbers.start) > POINT_LOOKUPS_MAX {
-        return reader.scan(Column::State, key(numbers.start)..key(numbers.end));
-    }
-    Box::new(numbers.filter_map(move |number| {
-        let key = key(number);
-        let value = reader.get(Column::State, &key).transpose()?;
-        Some(value.map(|value| (key, value)))
-    }))
-}
 
 /// Read access to the live store or a snapshot of it.
 pub trait Read: Send + Sync {
@@ -135,15 +125,6 @@ pub trait Read: Send + Sync {
     /// [`Error::Io`] if the read fails, or [`Error::Corrupt`] if the engine's own checksum does not
     /// match.
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Error>;
-
-    /// Returns the values of several keys. The keys must be in ascending order, so that the engine
-    /// can look them up in one pass.
-    ///
-    /// # Errors
-    /// Fails if [`Read::get`] would fail for any of the keys.
-    fn get_many(&self, column: Column, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>, Error> {
-        keys.iter().map(|key| self.get(column, key)).collect()
-    }
 
     /// Iterates over a half-open range in ascending order. Keys outside the range are not read.
     fn scan(&self, column: Column, range: Range<Bytes>) -> Rows<'_>;

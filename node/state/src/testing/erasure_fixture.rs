@@ -30,8 +30,7 @@ pub fn remove_ann(shard: &mut Shard, after_step: &mut impl FnMut(&Shard)) {
             step(shard, read(to, 1, from, position));
             shard.relay_outbox();
         }
-        let newest_revision = shard.user(from).next_revision - 1;
-        step(shard, receipt_ack(from, 1, newest_revision));
+        shard.ack_receipts(from, 1, shard.user(from).receipts.last_revision());
         assert_eq!(shard.send_one(from, to, item(3)), Ok(Status::Accepted));
     }
     step(shard, remove_account(ANN));
@@ -42,11 +41,7 @@ pub fn fetch_remaining(shard: &mut Shard) {
     shard.relay_outbox();
     assert_eq!(shard.ack(BOB, 1, 3), Ok((3, false)));
     shard.relay_outbox();
-    let newest_revision = shard.user(BOB).next_revision - 1;
-    assert_eq!(
-        shard.execute(receipt_ack(BOB, 1, newest_revision)),
-        Ok(false)
-    );
+    shard.ack_receipts(BOB, 1, shard.user(BOB).receipts.last_revision());
 }
 
 pub fn contains_ann(bytes: &[u8]) -> bool {

@@ -7,9 +7,10 @@ use roost_base::ids::{OutboxId, ReplicaId, ShardId, UserRef};
 use roost_proto::storage::*;
 use roost_proto::v1::{Code, Cursor, Error, Kind, Receipt, SendResponse, Status};
 
+use crate::rows::{Row, View as _, table_of};
 use crate::shard::read::Reader;
 use crate::shard::{BATCH_INTERVAL_MAX_MS, BatchOutcome, Effects, Leap, Machine, Txn, UserShard};
-use crate::storage::keys::{StatePrefix, generation_range};
+use crate::storage::keys::{Prefix, StatePrefix, generation_range};
 use crate::storage::memory::MemoryStore;
 use crate::storage::{Batch as WriteBatch, Column, Read as _, Store};
 
@@ -67,6 +68,30 @@ impl Shard {
     }
 
     pub fn apply(&mut self, commands: Vec<command::Command>) -> Vec<Outcome> {
+        self.apply_after(None, commands)
+    }
+
+    /// Acknowledges a device's receipts up to a revision.
+    pub fn ack_receipts(&mut self, user: &str, device: u32, revision: u64) {
+        let receipt_acks = vec![ReceiptAck {
+            user: user.into(),
+            device,
+            revision,
+        }];
+        self.apply_after(
+            Some(Cleanup {
+                receipt_acks,
+                ..Cleanup::default()
+            }),
+            Vec::new(),
+        );
+    }
+
+    fn apply_after(
+        &mut self,
+        cleanup: Option<Cleanup>,
+        commands: Vec<command::Command>,
+    ) -> Vec<Outcome> {
         let batch = Batch {
             time_ms: self.now_ms,
             time_ahead_ms: self.ahead_ms,
@@ -80,7 +105,7 @@ impl Shard {
                     command: Some(command),
                 })
                 .collect(),
-            cleanup: None,
+            cleanup,
         };
         let mut txn = Txn::new(&self.store, STATE_PREFIX);
         let BatchOutcome { outcomes, effects } = self.machine.apply(&mut txn, &batch).unwrap();
@@ -120,6 +145,20 @@ impl Shard {
             ..Send::default()
         };
         send_result(&self.send(send)[0])
+    }
+
+    /// Sends a message that must be accepted, and returns the seq of its ref.
+    pub fn accept(&mut self, from: &str, to: &str, item: SendItem) -> u64 {
+        let send = Send {
+            from: from.into(),
+            device: 1,
+            to: to.into(),
+            items: vec![item],
+            ..Send::default()
+        };
+        let response = self.send(send).remove(0);
+        assert_eq!(send_result(&response), Ok(Status::Accepted));
+        response.message_ref.unwrap().seq
     }
 
     pub fn ack(&mut self, user: &str, device: u32, seq: u64) -> Result<(u64, bool), Code> {
@@ -236,6 +275,12 @@ impl Shard {
         self.reader().user(UserRef::new(name)).unwrap().unwrap()
     }
 
+    pub fn group(&self, name: &str) -> Option<GroupRow> {
+        self.reader()
+            .get(crate::rows::Group, UserRef::new(name))
+            .unwrap()
+    }
+
     pub fn seqs(&self, name: &str) -> Vec<u64> {
         let slice = self
             .reader()
@@ -281,6 +326,39 @@ impl Shard {
                 return;
             }
         }
+    }
+
+    /// Returns all rows of a type.
+    pub fn all<R: Row>(&self, row: R) -> Vec<(R::OwnedKey, R::Value)> {
+        self.reader().scan(row, ()).map(Result::unwrap).collect()
+    }
+
+    /// Returns the rows whose keys are an owner and a name, with that name.
+    pub fn named<'k, R: Row<OwnedKey = (String, String)>>(
+        &self,
+        row: R,
+        owner: &'k str,
+    ) -> Vec<(String, R::Value)>
+    where
+        UserRef<'k>: Prefix<R::Key<'k>>,
+    {
+        let reader = self.reader();
+        let rows = reader.scan(row, UserRef::new(owner)).map(Result::unwrap);
+        rows.map(|((_, name), value)| (name, value)).collect()
+    }
+
+    /// Changes rows without a command.
+    pub fn edit(&self, change: impl FnOnce(&Txn<'_>)) {
+        let txn = Txn::new(&self.store, STATE_PREFIX);
+        change(&txn);
+        self.store.write(WriteBatch(txn.into_ops())).unwrap();
+    }
+
+    /// Returns the type of each row.
+    pub fn row_names(&self) -> Vec<&'static str> {
+        let rows = self.rows().into_iter();
+        rows.map(|(key, _)| table_of(&key).unwrap().name())
+            .collect()
     }
 
     pub fn rows(&self) -> Vec<(Bytes, Bytes)> {
@@ -371,12 +449,14 @@ pub fn ack(user: &str, device: u32, incarnation: u64, seq: u64) -> command::Comm
     })
 }
 
+/// Builds a read mark for a queue in which `from` has sent the first `seq` entries at noon.
 pub fn read(user: &str, device: u32, from: &str, seq: u64) -> command::Command {
     command::Command::MarkRead(MarkRead {
         user: user.into(),
         device,
         from: from.into(),
         up_to: cursor_at(seq),
+        message_ref: cursor_at(ref_at(seq)),
         ..MarkRead::default()
     })
 }
@@ -411,18 +491,15 @@ pub fn read_in_group(user: &str, seq: u64, group_seq: u64) -> command::Command {
     })
 }
 
+/// Returns the ref of a sender's `count`th direct message to a user at [`NOON_MS`].
+pub fn ref_at(count: u64) -> u64 {
+    crate::time::first_ref(NOON_MS) + count - 1
+}
+
 pub fn cursor_at(seq: u64) -> Option<Cursor> {
     Some(Cursor {
         incarnation: 1,
         seq,
-    })
-}
-
-pub fn receipt_ack(user: &str, device: u32, revision: u64) -> command::Command {
-    command::Command::ReceiptAck(ReceiptAck {
-        user: user.into(),
-        device,
-        revision,
     })
 }
 
@@ -465,12 +542,15 @@ pub fn pending_receipts(shard: &Shard) -> Vec<ReceiptSummary> {
         .collect()
 }
 
-pub fn delivered(to: &str, up_to: u64) -> ReceiptSummary {
-    (to.into(), Status::Delivered, up_to, vec![])
+/// Returns the watermark for a sender's first `count` messages at [`NOON_MS`].
+pub fn delivered(to: &str, count: u64) -> ReceiptSummary {
+    (to.into(), Status::Delivered, ref_at(count), vec![])
 }
 
+/// Returns the receipt for ranges of a sender's messages, which are counted as in [`ref_at`].
 pub fn expired(to: &str, ranges: &[(u64, u64)]) -> ReceiptSummary {
-    (to.into(), Status::Expired, 0, ranges.to_vec())
+    let ranges = ranges.iter().map(|it| (ref_at(it.0), ref_at(it.1)));
+    (to.into(), Status::Expired, 0, ranges.collect())
 }
 
 pub fn fill_queue(shard: &mut Shard, positions: std::ops::RangeInclusive<u64>) {

@@ -40,8 +40,9 @@ impl Stream {
                 return self.send_to_group(stanza, group, outgoing).await;
             }
             ParsedMessage::Displayed(id) => {
-                let (source, up_to) = self.inbox.find_message_to_mark_read(group.as_str(), &id);
-                self.receipts.mark_read(source, up_to);
+                if let Some(position) = self.inbox.find_message_to_mark_read(group.as_str(), &id) {
+                    self.receipts.mark_read(position);
+                }
             }
             ParsedMessage::Typing(_) | ParsedMessage::Ignored => {}
         }

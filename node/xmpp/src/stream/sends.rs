@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use futures::future::join;
 use roost_base::ids::UserId;
 use roost_client::{Code, SendHandle, SendOptions, SendResult, ServerError, Status};
-use roost_proto::v1::Envelope;
+use roost_proto::v1::{Envelope, Relation};
 use roost_state::shard::{MESSAGE_IDS_TOPIC, PENDING_RECEIPTS_TOPIC};
 
 use super::{Outcome, Stream, close_reason};
@@ -48,8 +48,13 @@ impl Stream {
             (Ok(to), _) => match self.parse_message(transport, stanza, &to).await? {
                 ParsedMessage::Message(message) => return self.send_to_user(&to, message).await,
                 ParsedMessage::Displayed(id) => {
-                    let (source, up_to) = self.inbox.find_message_to_mark_read(to.as_str(), &id);
-                    self.receipts.mark_read(source, up_to);
+                    if !self.inbox.message_ids.is_note_loaded() {
+                        // The marker may refer to a message from a previous stream.
+                        self.drain_pending(transport).await?;
+                    }
+                    if let Some(position) = self.inbox.find_message_to_mark_read(to.as_str(), &id) {
+                        self.receipts.mark_read(position);
+                    }
                     None
                 }
                 ParsedMessage::Typing(typing) => {
@@ -109,6 +114,8 @@ impl Stream {
             stanza_id: outgoing.stanza_id.clone(),
             wants_receipt: outgoing.wants_receipt,
             wants_marker: outgoing.wants_marker,
+            is_revision: (outgoing.relates_to.as_ref())
+                .is_some_and(|target| target.relation() != Relation::Reply),
         };
         let (envelope, response) = self.submit(to, outgoing).await?;
         self.track_stanza(async move { Outcome::Sent(envelope, message, response.await) });
@@ -194,6 +201,10 @@ impl Stream {
             pending,
         } = update;
         if response.status == Status::Expired {
+            // A stranger's revision is reported as expired even if it was delivered.
+            if message.is_revision {
+                return;
+            }
             let reason = "the message expired before it was delivered";
             let error = self.message_error(&message, "remote-server-timeout", reason);
             return self.send_stanza(transport, error);

@@ -212,7 +212,10 @@ pub(super) fn normalize(message: &mut DynamicMessage) {
             (parent.name(), field.name()),
             ("LinkCode" | "GroupInvite", "code") | (_, "password" | "epoch" | "last_seen_day")
         );
-        if is_random || field.name().ends_with("_ms") {
+        // The ref of a direct message is a time.
+        let is_direct_ref = (parent.name(), field.name()) == ("Cursor", "seq")
+            && message.get_field(&field).as_u64() > Some(1 << 48);
+        if is_random || is_direct_ref || field.name().ends_with("_ms") {
             message.clear_field(&field);
         }
     }

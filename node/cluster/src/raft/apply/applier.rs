@@ -198,6 +198,10 @@ impl Applier {
             );
             progress.applied = Some(entry.log_id);
         }
+        if let Some((row, rule)) = txn.broken_invariant() {
+            metrics::INVARIANT_FAILURES.handle().increment(1);
+            tracing::error!(replica = %self.replica, row, rule, "a written row breaks an invariant; please report this bug");
+        }
         let (mut ops, mut row_cache) = txn.finish();
         if let (Some(child), Some(effects)) = (split, effects.last_mut()) {
             let child = ChildGroup::of_split(child, self.replica, &progress);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use openraft::testing::log_id;
 use proptest::prelude::*;
 use roost_base::ids::{ReplicaId, ShardId};
+use roost_state::rows::{self, Row as _};
 use roost_state::storage::keys::Key;
 use roost_state::storage::memory::MemoryStore;
 use roost_state::storage::{Read as _, Store as _};
@@ -33,18 +34,20 @@ fn create_state(sizes: &[usize]) -> (MemoryStore, StateSnapshot) {
         membership: StoredMembership::default(),
     };
     let mut batch = Batch::default();
-    let mut put = |key: Key<'_>, payload: Option<Vec<u8>>| {
-        let key = key.encode();
+    let mut put = |key: Bytes, payload: Option<Vec<u8>>| {
         let value = payload.map_or(Bytes::new(), |payload| value::encode_raw(&key, &payload));
         batch.put(Column::State, key, value);
     };
     put(
-        Key::RaftState(SOURCE),
+        Key::RaftState(SOURCE).encode(),
         Some(codec::encode(&progress).to_vec()),
     );
     for (seq, size) in sizes.iter().enumerate() {
         let payload = (seq % 3 != 2).then(|| vec![u8::try_from(seq % 251).unwrap(); *size]);
-        put(Key::Entry(SOURCE, "user".into(), seq as u64), payload);
+        put(
+            rows::Entry.encode_key(SOURCE, ("user".into(), seq as u64)),
+            payload,
+        );
     }
     store.write(batch).unwrap();
     let generations =
@@ -133,7 +136,7 @@ fn corrupt_row_is_not_sent() {
     let (store, _) = create_state(&[10; 3]);
     store.flip_bit(
         Column::State,
-        &Key::Entry(SOURCE, "user".into(), 1).encode(),
+        &rows::Entry.encode_key(SOURCE, ("user".into(), 1)),
     );
     let generations =
         StateGenerations::open(Arc::new(store.clone()), ShardId(0), SOURCE.replica).unwrap();

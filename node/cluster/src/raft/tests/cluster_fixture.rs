@@ -15,8 +15,8 @@ use roost_proto::peer::{
     AttachRequest, AttachResponse, Detach, GrantCredits, Request, Response, request, response,
 };
 use roost_proto::storage::{Batch, DeviceOutcome, Outcome, outcome};
+use roost_state::rows::{self, Row as _, View as _};
 use roost_state::shard::{BatchOutcome, Effects, Machine, Txn};
-use roost_state::storage::keys::Key;
 use roost_state::storage::memory::MemoryStore;
 use roost_state::storage::{Column, Store, value};
 use tokio::sync::watch;
@@ -39,29 +39,22 @@ impl Machine for Counter {
         txn: &mut Txn<'_>,
         batch: &Batch,
     ) -> Result<BatchOutcome, roost_state::storage::Error> {
-        let total_key = Key::AppliedState(txn.prefix()).encode();
-        let previous = match txn.get(&total_key)? {
-            Some(value) => {
-                value::decode::<roost_proto::storage::AppliedState>("total", &total_key, value)?
-            }
-            None => roost_proto::storage::AppliedState::default(),
-        };
-        let accounts = previous.accounts + 1;
-        let updated = roost_proto::storage::AppliedState {
-            accounts,
-            ..previous
-        };
-        let updated = value::encode(&total_key, &updated);
-        txn.put(total_key, updated);
+        // Bypass the row cache, so that each batch reads the store.
+        let total_key = rows::Applied.encode_key(txn.prefix(), ());
+        let stored = txn.get_raw(&total_key)?;
+        let total = stored.map(|total| value::decode("total", &total_key, total));
+        let mut applied: roost_proto::storage::AppliedState =
+            total.transpose()?.unwrap_or_default();
+        applied.accounts += 1;
+        let (accounts, total) = (applied.accounts, value::encode(&total_key, &applied));
+        txn.write_raw(total_key, Some(total), false);
         // Make the rows large enough for a snapshot to span several chunks.
-        let row = Key::Entry(txn.prefix(), "counter".into(), batch.time_ms).encode();
+        let row = rows::Entry.encode_key(txn.prefix(), ("counter".into(), batch.time_ms));
         let value = value::encode_raw(&row, &vec![7; 3_000]);
-        txn.put(row, value);
+        txn.write_raw(row, Some(value), false);
         // Also add a key-only row.
-        txn.put(
-            Key::Trim(txn.prefix(), "counter".into()).encode(),
-            Bytes::new(),
-        );
+        let row = rows::Trim.encode_key(txn.prefix(), "counter".into());
+        txn.write_raw(row, Some(Bytes::new()), false);
         let outcome = Outcome::from(outcome::Outcome::Device(DeviceOutcome {
             is_pin_verified: false,
             device: u32::try_from(accounts).unwrap(),
@@ -505,16 +498,13 @@ impl Cluster {
     /// Returns the numbers of the batches in a node's applied state.
     pub(super) fn applied_batches(&self, number: u64) -> BTreeSet<u64> {
         let view = self.group(number).view();
-        let range = roost_state::storage::keys::entries_of_user(view.prefix(), "counter".into());
+        let range = rows::Entry.range(view.prefix(), roost_base::ids::UserRef::new("counter"));
         let rows: Vec<_> = view
             .store()
             .scan(Column::State, range)
             .map(|row| row.unwrap())
             .collect();
-        let number = |key: &Bytes| match Key::decode(Column::State, key).unwrap() {
-            Key::Entry(_, _, number) => number,
-            other => panic!("{other:?}"),
-        };
+        let number = |key: &Bytes| rows::Entry.decode_key(key).unwrap().1;
         rows.iter().map(|(key, _)| number(key)).collect()
     }
 

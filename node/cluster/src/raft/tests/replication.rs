@@ -11,7 +11,6 @@ use roost_base::ids::ReplicaId;
 use roost_base::versions::FEATURE_LEVEL;
 use roost_proto::peer::{raft_request, request};
 use roost_proto::storage::{Batch, Command, Send, SendItem, command};
-use roost_state::storage::keys::Key;
 use roost_state::storage::{Column, Read as _, keys};
 use tokio::time::{Instant, timeout};
 
@@ -535,7 +534,7 @@ async fn corruption_stops_replica() {
         .unwrap();
     cluster.wait_for_catch_up(corrupt_node).await;
     let prefix = cluster.group(corrupt_node).view().prefix();
-    let total_key = Key::AppliedState(prefix).encode();
+    let total_key = roost_state::rows::Row::encode_key(roost_state::rows::Applied, prefix, ());
     cluster
         .disk(corrupt_node)
         .flip_bit(Column::State, &total_key);

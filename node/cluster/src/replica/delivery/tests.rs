@@ -9,7 +9,7 @@ use roost_proto::v1::{Cursor, Envelope, Range, Receipt, Status};
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::testing::{NOON_MS, SHARD, add, leader, messages, noon_clock, propose};
+use crate::testing::{NOON_MS, SHARD, add, leader, messages, noon_clock, propose, propose_after};
 
 /// Creates a shard with accounts for Alice and Bob. Bob has five messages.
 async fn delivery() -> (Arc<RaftGroup>, Arc<Delivery>) {
@@ -206,6 +206,7 @@ fn own_message_copies() -> [command::Command; 2] {
     let copy = |number| InboundItem {
         number,
         item: Some(OutboxItem {
+            sender_device: 0,
             to: "alice".to_owned(),
             content: Some(Content::Copy(MessageCopy {
                 envelope: Some(Envelope {
@@ -323,6 +324,7 @@ async fn add_receipts_for_alice(group: &RaftGroup, peers: std::ops::RangeInclusi
     let items = peers.map(|number| InboundItem {
         number,
         item: Some(OutboxItem {
+            sender_device: 0,
             to: "alice".to_owned(),
             content: Some(Content::Receipt(delivered_receipt(
                 &format!("peer{number}"),
@@ -405,12 +407,16 @@ async fn slow_watch_is_notified_of_missed_receipts() {
     add_receipts_for_alice(&group, 1..=3).await;
     wake(&delivery, "alice");
     assert_eq!(watch.revisions().await, [1]);
-    let ack = command::Command::ReceiptAck(ReceiptAck {
+    let receipt_acks = vec![ReceiptAck {
         user: "alice".to_owned(),
         device: 1,
         revision: 3,
-    });
-    propose(&group, vec![ack]).await;
+    }];
+    let cleanup = roost_proto::storage::Cleanup {
+        receipt_acks,
+        outbox_trims: Vec::new(),
+    };
+    propose_after(&group, Some(cleanup), Vec::new()).await;
     add_receipts_for_alice(&group, 4..=4).await;
     let grant = GrantCredits {
         attachment: 1,

@@ -92,6 +92,8 @@ pub(super) struct MessageStatus {
     /// The message's number in its chat, which events refer to. Absent if it failed or is deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
     seq: Option<u64>,
+    /// Whether the recipient has blocked the service account, and will not receive the message.
+    is_blocked: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<Rejection>,
 }
@@ -331,6 +333,7 @@ impl MessageStatus {
             to: address(to.as_str()),
             status: error.as_ref().map_or(Status::Deleted, |_| Status::Failed),
             seq: None,
+            is_blocked: false,
             error: error.map(Rejection::from),
         }
     }
@@ -348,6 +351,7 @@ impl From<SendResponse> for MessageStatus {
             },
             to: address(&response.to),
             seq: response.message_ref.map(|message_ref| message_ref.seq),
+            is_blocked: response.is_blocked,
             error: response.error.map(Rejection::from),
             id: response.id,
         }

@@ -27,6 +27,7 @@ use roost_proto::storage::{
     StartMove, SyncCount, command, outcome,
 };
 use roost_server::node::Core;
+use roost_state::rows::{self, Row as _};
 use roost_state::storage::keys::Key;
 use roost_state::storage::memory::MemoryStore;
 use roost_state::storage::{Batch, Column, Read as _, Store, keys, value};
@@ -330,7 +331,7 @@ impl Cluster {
         let disk = self.nodes.borrow()[index].disk.clone();
         let rows = disk.scan(Column::State, all_keys());
         let keys = rows.filter_map(|row| row.ok().map(|(key, _)| key));
-        keys.filter(|key| matches!(Key::decode(Column::State, key), Ok(Key::Entry(..))))
+        keys.filter(|key| rows::Entry.decode_key(key).is_ok())
             .collect()
     }
 
@@ -348,11 +349,9 @@ impl Cluster {
             .get(shard)
             .expect("every node has a replica");
         let view = replica.view();
-        let mut batch = roost_state::storage::Batch::default();
-        batch.put_row(
-            &Key::Block(view.prefix(), UserRef::new(user), UserRef::new(user)),
-            &(),
-        );
+        let txn = rows::Txn::new(view.store().as_ref(), view.prefix());
+        txn.put(rows::Block, (UserRef::new(user), UserRef::new(user)), ());
+        let batch = roost_state::storage::Batch(txn.into_ops());
         view.store().write(batch).expect("the store is healthy");
         replica
     }

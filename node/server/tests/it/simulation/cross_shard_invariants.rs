@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use roost_base::ids::UserRef;
-use roost_proto::storage::MembershipRow;
+use roost_state::rows::{self, View as _};
 use roost_state::shard::read::Reader;
-use roost_state::storage::keys::{Key, StatePrefix};
-use roost_state::storage::{Read, value};
+use roost_state::storage::Read;
+use roost_state::storage::keys::StatePrefix;
 
 /// Returns each fact that is stored in only one of the two shards that should have it. The outboxes
 /// must be empty.
@@ -19,31 +19,26 @@ pub(super) fn disagreements(shards: &[(&dyn Read, StatePrefix)]) -> Vec<String> 
     let mut subscriptions = Vec::new();
     for &(store, prefix) in shards {
         let reader = Reader::new(store, prefix);
-        for (user, row) in reader
+        for row in reader.scan(rows::Member, ()) {
+            let ((name, number), member) = row.expect("the store is readable");
+            let group = reader.get(rows::Group, UserRef::new(&name));
+            let group = group
+                .expect("the store is readable")
+                .expect("a member has a group");
+            first_side.insert(describe_membership(
+                &member.user,
+                number,
+                (&name, group.incarnation),
+                &group.name,
+            ));
+        }
+        for (user, _) in reader
             .list_users(None, usize::MAX)
             .expect("the store is readable")
         {
             let name = user.as_str();
-            let (group, members) = reader.group(user.to_ref()).expect("the store is readable");
-            for (number, member) in members {
-                first_side.insert(describe_membership(
-                    &member.user,
-                    number,
-                    (name, row.incarnation),
-                    &group.name,
-                ));
-            }
-            for (group, _) in reader
-                .memberships(user.to_ref())
-                .expect("the store is readable")
-            {
-                let row = value::get(
-                    store,
-                    &Key::Membership(prefix, user.to_ref(), UserRef::new(&group)),
-                );
-                let row: MembershipRow = row
-                    .expect("the store is readable")
-                    .expect("a listed membership has a row");
+            for row in reader.scan(rows::Membership, user.to_ref()) {
+                let ((_, group), row) = row.expect("the store is readable");
                 second_side.insert(describe_membership(
                     name,
                     row.member_number,

@@ -78,11 +78,13 @@ async fn send_all(conn: &mut ClientConnection, to: &str, now_ms: u64) {
         |conn: &ClientConnection, position| conn.send_frame(message(to, position, now_ms));
     (1..=IN_FLIGHT_MAX).for_each(|position| send_message(conn, position));
     let mut next_position = IN_FLIGHT_MAX + 1;
-    let mut delivered = 0;
-    while delivered < MESSAGES {
+    let (mut accepted, mut last_ref, mut delivered) = (0, 0, 0);
+    while accepted < MESSAGES || delivered < last_ref {
         match conn.next_frame().await {
             Some(FromServer::Send(response)) => {
                 assert_eq!(response.status(), Status::Accepted, "{response:?}");
+                accepted += 1;
+                last_ref = response.message_ref.expect("the message is accepted").seq;
                 if next_position <= MESSAGES {
                     send_message(conn, next_position);
                     next_position += 1;

@@ -61,8 +61,9 @@ impl Store for InstrumentedStore {
                 Op::DeleteRange(..) => continue,
             };
             counts.bytes += (key.len() + value_bytes) as u64;
-            if let (Column::State, Ok(key)) = (column, Key::decode(column, key)) {
-                *counts.state_writes.entry(key.kind_name()).or_default() += 1;
+            if column == Column::State {
+                let name = roost_state::rows::table_of(key).map_or("raft state", |it| it.name());
+                *counts.state_writes.entry(name).or_default() += 1;
             }
         }
         self.disk.write(batch)

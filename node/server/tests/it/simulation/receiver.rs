@@ -1,7 +1,7 @@
 //! A receiving device. It alternates between online and offline, reconnecting with or without its
 //! saved cursor, until it has received and acknowledged everything that was accepted for its user.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand::Rng as _;
@@ -15,6 +15,7 @@ use roost_proto::v1::{
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::client::{self, Account, ClientConnection, to_message_ref};
+use super::recorder::SenderRef;
 use super::scenario_driver::Scenario;
 
 /// Maximum number of sessions per client.
@@ -37,6 +38,7 @@ pub(super) async fn run(scenario: &Scenario, account: &Account, number: u64) {
         account,
         saved_cursor: None,
         seen_refs: BTreeSet::new(),
+        received: BTreeMap::new(),
     };
     while !receiver.is_done() {
         if scenario.is_past_deadline() {
@@ -59,7 +61,10 @@ struct Receiver<'a> {
     rng: StdRng,
     /// The device has received everything up to this cursor, across all its clients.
     saved_cursor: Option<Cursor>,
-    seen_refs: BTreeSet<MessageRef>,
+    /// The sender and ref of each received message.
+    seen_refs: BTreeSet<SenderRef>,
+    /// The same, by queue position.
+    received: BTreeMap<MessageRef, (String, Cursor)>,
 }
 
 /// The state of one client run, which may span several sessions.
@@ -70,8 +75,6 @@ struct ClientState {
     epoch: Option<Epoch>,
     /// The last ack sent in this session.
     last_ack: Option<Cursor>,
-    /// The sender of the last message. Read marks are sent after committed acks.
-    last_sender: Option<String>,
     /// An outstanding ack for an entry that was never delivered.
     invalid_ack: Option<Cursor>,
 }
@@ -123,7 +126,6 @@ impl Receiver<'_> {
             cursor,
             epoch: None,
             last_ack: None,
-            last_sender: None,
             invalid_ack: None,
         }
     }
@@ -268,9 +270,11 @@ impl Receiver<'_> {
             let last = entry.seq;
             return self.skip_range(client_state, incarnation, Range { first, last }, "copy");
         }
+        let message_ref = envelope.message_ref.expect("a message has a ref");
         self.scenario.recorder.record(Event::Delivered {
             client: client_state.client,
-            message_ref: to_message_ref(entry_cursor),
+            cursor: to_message_ref(entry_cursor),
+            message_ref: to_message_ref(message_ref),
             from: Device {
                 user: envelope.from.clone(),
                 device: envelope.device,
@@ -278,8 +282,10 @@ impl Receiver<'_> {
             id: envelope.id,
             body: Digest::of(&envelope.body),
         });
-        client_state.last_sender = Some(envelope.from);
-        self.seen_refs.insert(to_message_ref(entry_cursor));
+        self.seen_refs
+            .insert((envelope.from.clone(), to_message_ref(message_ref)));
+        self.received
+            .insert(to_message_ref(entry_cursor), (envelope.from, message_ref));
         self.advance_cursor(client_state, entry_cursor);
     }
 
@@ -301,8 +307,6 @@ impl Receiver<'_> {
             first: to_message_ref(cursor_at(first)),
             last: range.last,
         });
-        self.seen_refs
-            .extend((first..=range.last).map(|seq| to_message_ref(cursor_at(seq))));
         self.scenario.count_event(reason);
         self.advance_cursor(client_state, cursor_at(range.last));
     }
@@ -397,30 +401,38 @@ impl Receiver<'_> {
         if self.rng.random_bool(INVALID_ACK_PROBABILITY) {
             self.send_invalid_ack(client_state, conn);
         }
-        let (Some(from), true) = (&client_state.last_sender, self.rng.random_bool(0.3)) else {
+        let is_read = self.rng.random_bool(0.3);
+        let Some((position, (from, message_ref))) = self.last_message(cursor).filter(|_| is_read)
+        else {
             return;
         };
         self.scenario.recorder.record(Event::ReadCalled {
             client: client_state.client,
             from: from.clone(),
-            cursor: to_message_ref(cursor),
+            cursor: *position,
         });
         conn.send_frame(client_frame::Frame::Read(ReadMark {
             from: from.clone(),
             up_to: Some(cursor),
-            message_ref: None,
+            message_ref: Some(*message_ref),
         }));
     }
 
+    /// Returns the queue position, sender and ref of the last message received up to `cursor`.
+    fn last_message(&self, cursor: Cursor) -> Option<(&MessageRef, &(String, Cursor))> {
+        self.received.range(..=to_message_ref(cursor)).next_back()
+    }
+
     fn handle_read(&mut self, client_state: &ClientState, response: &ReadResponse) {
-        match &response.error {
-            Some(error) if error.retryable => {}
-            Some(_) => self.report_unexpected(response),
-            None => self.scenario.recorder.record(Event::ReadCommitted {
+        let message = self.last_message(response.up_to.unwrap_or_default());
+        match (&response.error, message) {
+            (Some(error), _) if error.retryable => {}
+            (None, Some((position, _))) => self.scenario.recorder.record(Event::ReadCommitted {
                 client: client_state.client,
                 from: response.from.clone(),
-                cursor: to_message_ref(response.up_to.unwrap_or_default()),
+                cursor: *position,
             }),
+            _ => self.report_unexpected(response),
         }
     }
 

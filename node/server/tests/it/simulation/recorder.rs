@@ -7,13 +7,18 @@ use std::path::{Path, PathBuf};
 use roost_checker::history::{ClientId, Device, Event, MessageRef, Record};
 use tokio::time::Instant;
 
+/// A sender and a ref, which together identify a message to a user.
+pub(super) type SenderRef = (String, MessageRef);
+
 /// Records events in the order they are observed.
 pub(super) struct Recorder {
     start: Instant,
     records: RefCell<Vec<Record>>,
     next_client: Cell<u64>,
-    /// Refs of accepted messages by recipient, each with its earliest expiry time, if any.
-    accepted_refs: RefCell<BTreeMap<String, BTreeMap<MessageRef, Option<u64>>>>,
+    /// Accepted messages by recipient, each with its earliest expiry time, if any.
+    accepted_refs: RefCell<BTreeMap<String, BTreeMap<SenderRef, Option<u64>>>>,
+    /// Refs of delivered messages, by recipient and queue position.
+    delivered_refs: RefCell<BTreeMap<(String, MessageRef), MessageRef>>,
     /// Earliest expiry times of messages with a short TTL, in microseconds, by recipient and id.
     expiries: RefCell<BTreeMap<(String, String), u64>>,
     /// The message ref up to which a reader is known to have read a sender's messages, by reader
@@ -29,6 +34,7 @@ impl Recorder {
             records: RefCell::default(),
             next_client: Cell::new(1),
             accepted_refs: RefCell::default(),
+            delivered_refs: RefCell::default(),
             expiries: RefCell::default(),
             read_marks: RefCell::default(),
             devices: RefCell::default(),
@@ -50,10 +56,10 @@ impl Recorder {
                     .insert((to.clone(), id.clone()), expires_us);
             }
             Event::Accepted {
+                client,
                 to,
                 id,
                 message_ref,
-                ..
             } => {
                 let expires_us = self
                     .expiries
@@ -64,22 +70,37 @@ impl Recorder {
                 accepted
                     .entry(to.clone())
                     .or_default()
-                    .insert(*message_ref, expires_us);
+                    .insert((self.user_of(*client), *message_ref), expires_us);
+            }
+            Event::Delivered {
+                client,
+                cursor,
+                message_ref,
+                ..
+            } => {
+                let mut delivered = self.delivered_refs.borrow_mut();
+                delivered.insert((self.user_of(*client), *cursor), *message_ref);
+            }
+            Event::ReadCommitted {
+                client,
+                from,
+                cursor,
+            } => {
+                let reader = self.user_of(*client);
+                let message_ref = self.delivered_refs.borrow()[&(reader.clone(), *cursor)];
+                let mut read_marks = self.read_marks.borrow_mut();
+                let mark = read_marks
+                    .entry((reader, from.clone()))
+                    .or_insert(message_ref);
+                *mark = (*mark).max(message_ref);
             }
             _ => {}
         }
-        if let Event::ReadCommitted {
-            client,
-            from,
-            cursor,
-        } = &event
-        {
-            let reader = self.devices.borrow()[client].user.clone();
-            let mut read_marks = self.read_marks.borrow_mut();
-            let mark = read_marks.entry((reader, from.clone())).or_insert(*cursor);
-            *mark = (*mark).max(*cursor);
-        }
         self.records.borrow_mut().push(Record { at_us, event });
+    }
+
+    fn user_of(&self, client: ClientId) -> String {
+        self.devices.borrow()[&client].user.clone()
     }
 
     fn now_us(&self) -> u64 {
@@ -104,7 +125,7 @@ impl Recorder {
 
     /// Whether `seen`, the refs that a device has received, is missing any message that was
     /// accepted for `user` and cannot have expired yet.
-    pub(super) fn has_undelivered(&self, user: &str, seen: &BTreeSet<MessageRef>) -> bool {
+    pub(super) fn has_undelivered(&self, user: &str, seen: &BTreeSet<SenderRef>) -> bool {
         let now_us = self.now_us();
         let accepted = self.accepted_refs.borrow();
         let mut expected = accepted.get(user).into_iter().flatten();

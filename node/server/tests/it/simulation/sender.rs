@@ -305,7 +305,7 @@ impl<'a> Sender<'a> {
             to: to.clone(),
             producer_id: self.producer_id,
             position: next_position(&mut self.positions, to),
-            kind: Kind::Data.into(),
+            kind: Kind::Text.into(),
             body: body.into(),
             sent_at_ms,
             ttl_ms,

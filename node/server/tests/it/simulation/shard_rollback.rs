@@ -351,7 +351,7 @@ impl World {
             .reader(group)
             .group(UserRef::new(group))
             .expect("the store is readable");
-        let members = members.into_iter().map(|(_, member)| member);
+        let members = members.into_values();
         members
             .max_by_key(|member| member.role)
             .map(|member| member.user)
@@ -365,8 +365,8 @@ impl World {
                 .group(UserRef::new(group))
                 .expect("the store is readable");
             members
-                .into_iter()
-                .map(move |(_, member)| (group, member.user))
+                .into_values()
+                .map(move |member| (group, member.user))
         });
         members.collect()
     }

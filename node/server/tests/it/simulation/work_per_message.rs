@@ -64,13 +64,13 @@ const DIRECT: Load = Load {
 #[test]
 #[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
 fn direct_messages() {
-    check(DIRECT, [2.98, 1.56, 14.51, 29.81, 4305.0]);
+    check(DIRECT, [2.98, 1.56, 14.51, 29.81, 4615.0]);
     check(
         Load {
             shards: 4,
             ..DIRECT
         },
-        [2.83, 1.02, 11.9, 25.87, 3867.0],
+        [2.83, 1.02, 11.9, 25.87, 4178.0],
     );
 }
 
@@ -83,10 +83,10 @@ fn two_devices_with_read_marks() {
         has_read_marks: true,
         ..DIRECT
     };
-    check(load, [7.02, 3.1, 33.14, 65.38, 10065.0]);
+    check(load, [7.02, 3.1, 33.14, 65.38, 10699.0]);
     check(
         Load { shards: 4, ..load },
-        [6.89, 2.02, 27.99, 56.59, 9169.0],
+        [6.89, 2.02, 27.99, 56.59, 9793.0],
     );
 }
 
@@ -99,10 +99,10 @@ fn group_of_200() {
         is_group: true,
         ..DIRECT
     };
-    check(load, [1.15, 0.196, 4.28, 12.62, 1635.0]);
+    check(load, [1.15, 0.196, 4.28, 12.62, 1704.0]);
     check(
         Load { shards: 4, ..load },
-        [1.06, 0.084, 3.55, 10.25, 1303.0],
+        [1.06, 0.084, 3.55, 10.25, 1367.0],
     );
 }
 
@@ -265,7 +265,7 @@ impl Clients<'_> {
                 conn.send_frame(ToServer::Read(ReadMark {
                     from: envelope.from,
                     up_to: cursor,
-                    message_ref: None,
+                    message_ref: envelope.message_ref,
                 }));
             }
         }

@@ -4,18 +4,15 @@
 //! valid, and records it as used for as long as it could remain valid. A token therefore adds only
 //! one device, no matter how many nodes it is presented to.
 
-use std::ops::ControlFlow;
-
-use roost_base::ids::{APP_USER_PREFIX, UserRef};
-use roost_proto::accounts::Profile;
-use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken, User, outcome};
+use roost_base::ids::UserRef;
+use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken};
 use roost_proto::v1::{Code, Error as Rejection};
 
-use super::{devices, lifecycle, settings, token_revocation};
-use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection, retry_later};
-use crate::storage::Error;
-use crate::storage::keys::Key;
+use super::{devices, lifecycle, token_revocation};
+use crate::rows;
+use crate::shard::engine::context::Context;
+use crate::shard::engine::rejection::{Handled, done, reject, rejection, retry_later};
+use crate::shard::engine::results::Update;
 
 /// Maximum age of an app token, or its maximum remaining lifetime if it does not have an `iat`
 /// claim. Logins beyond this limit fail with `UNAUTHENTICATED`.
@@ -29,35 +26,27 @@ const BACKEND_CLOCK_SKEW_MS: u64 = 60 * 1000;
 const USED_TOKENS_MAX: usize = 32;
 
 /// Creates the account if needed, adds the device if one is given, and changes the profile.
-pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddAppUser) -> Result<Outcome, Error> {
+pub(crate) fn add(ctx: &mut Context<'_>, add: &AddAppUser) -> Handled {
     let user_id = UserRef::new(&add.user);
-    if !add.user.starts_with(APP_USER_PREFIX) {
-        return Ok(rejected(Code::Invalid, "not an app user"));
+    if !user_id.is_app_user() {
+        return reject(Code::Invalid, "not an app user");
     }
     if add.removes_avatar && add.name.is_empty() && ctx.account(user_id)?.is_none() {
-        return Ok(rejected(Code::NotFound, "no such account"));
+        return reject(Code::NotFound, "no such account");
     }
-    let user = match lifecycle::get_or_create(ctx, user_id)? {
-        ControlFlow::Continue(user) => user,
-        ControlFlow::Break(rejection) => return Ok(rejection),
-    };
     let outcome = match &add.device {
-        Some(device) => match log_in(ctx, user_id, user, device)? {
-            ControlFlow::Continue(added_outcome) => added_outcome,
-            ControlFlow::Break(early_outcome) => return Ok(early_outcome),
+        Some(device) => match log_in(ctx, user_id, device)? {
+            (outcome, Update::Applied) => outcome,
+            (outcome, Update::Skipped) => return Ok(outcome),
         },
-        None => devices::store(ctx, user_id, user).map(|()| done())?,
+        None => lifecycle::find_or_create(ctx, user_id).map(|_| done())?,
     };
-    if !add.name.is_empty() || add.removes_avatar {
-        let key = Key::Profile(ctx.prefix(), user_id);
-        let mut profile: Profile = ctx.txn.row(&key)?.unwrap_or_default();
-        if !add.name.is_empty() {
-            profile.name.clone_from(&add.name);
-        }
-        if add.removes_avatar {
-            (profile.avatar, profile.avatar_type) = Default::default();
-        }
-        ctx.txn.put_row(&key, &profile);
+    let mut profile = ctx.txn.modify_or_default(rows::Profile, user_id)?;
+    if !add.name.is_empty() {
+        profile.name.clone_from(&add.name);
+    }
+    if add.removes_avatar {
+        (profile.avatar, profile.avatar_type) = Default::default();
     }
     Ok(outcome)
 }
@@ -75,72 +64,55 @@ pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
     Err(rejection(Code::Unauthenticated, reason))
 }
 
-/// Adds the token's device. Breaks with the outcome to return if the login does not change
-/// anything.
+/// Adds the token's device. Returns `Skipped` with the outcome of a retry.
 fn log_in(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     user_id: UserRef<'_>,
-    user: User,
-    token_device: &TokenDevice,
-) -> Result<ControlFlow<Outcome, Outcome>, Error> {
-    if user.suspended {
-        return Ok(ControlFlow::Break(rejected(
-            Code::Suspended,
-            "the account is suspended",
-        )));
+    token: &TokenDevice,
+) -> Handled<(Outcome, Update)> {
+    if lifecycle::find(ctx, user_id)?.is_some_and(|user| user.suspended) {
+        return reject(Code::Suspended, "the account is suspended");
     }
-    if let Err(rejection) = check_expiry(token_device.expires_ms, ctx.client_now()) {
-        return Ok(ControlFlow::Break(rejected_with(rejection)));
-    }
-    if token_revocation::is_revoked(ctx, user_id, token_device)? {
+    check_expiry(token.expires_ms, ctx.client_now())?;
+    if token_revocation::is_revoked(ctx, user_id, token)? {
         let reason = "the user was signed out or erased; log in with a new token that has `iat`";
-        return Ok(ControlFlow::Break(rejected(Code::Unauthenticated, reason)));
+        return reject(Code::Unauthenticated, reason);
     }
-    let now_ms = ctx.now();
-    let mut used_tokens = settings::load(ctx, user_id)?.used_tokens;
-    used_tokens.retain(|item| {
-        now_ms.saturating_sub(item.used_ms) <= TOKEN_LIFE_MAX_MS + BACKEND_CLOCK_SKEW_MS
+    // The remaining checks cannot fail for a new account.
+    let mut user = lifecycle::find_or_create(ctx, user_id)?;
+    let mut used_tokens = ctx.settings(user_id)?.used_tokens.clone();
+    used_tokens.retain(|it| {
+        ctx.now().saturating_sub(it.used_ms) <= TOKEN_LIFE_MAX_MS + BACKEND_CLOCK_SKEW_MS
     });
-    let existing_outcome = user
-        .devices
+    let existing = user.devices.iter().find(|it| it.key_hash == token.key_hash);
+    let existing = existing.map(|device| devices::device_outcome(&user, device));
+    if let Some(used) = used_tokens
         .iter()
-        .find(|item| item.key_hash == token_device.key_hash);
-    let existing_outcome = existing_outcome.map(|device| devices::device_outcome(&user, device));
-    if let Some(used_token) = used_tokens
-        .iter()
-        .find(|item| item.token_hash == token_device.token_hash)
+        .find(|it| it.token_hash == token.token_hash)
     {
         let reason = "the token was already used for another device; each login needs a new token";
-        let duplicate = existing_outcome.filter(|_| used_token.key_hash == token_device.key_hash);
-        return Ok(ControlFlow::Break(
-            duplicate.unwrap_or_else(|| rejected(Code::Forbidden, reason)),
-        ));
+        return match existing.filter(|_| used.key_hash == token.key_hash) {
+            Some(outcome) => Ok((outcome, Update::Skipped)),
+            None => reject(Code::Forbidden, reason),
+        };
     }
     if used_tokens.len() >= USED_TOKENS_MAX {
         let reason = "too many recent logins for this user";
-        return Ok(ControlFlow::Break(rejected_with(retry_later(
-            Code::TooManyRequests,
-            reason,
-        ))));
+        return Err(retry_later(Code::TooManyRequests, reason).into());
     }
     let add = AddDevice {
         user: user_id.to_owned(),
-        name: token_device.name.clone(),
-        key_hash: token_device.key_hash.clone(),
+        name: token.name.clone(),
+        key_hash: token.key_hash.clone(),
         ..AddDevice::default()
     };
     let outcome =
-        existing_outcome.map_or_else(|| devices::add_to_account(ctx, user, &add, true), Ok)?;
-    if let Some(outcome::Outcome::Rejected(_)) = outcome.outcome {
-        return Ok(ControlFlow::Break(outcome));
-    }
+        existing.map_or_else(|| devices::add_to_account(ctx, &mut user, &add, true), Ok)?;
     used_tokens.push(UsedToken {
-        token_hash: token_device.token_hash.clone(),
+        token_hash: token.token_hash.clone(),
         key_hash: add.key_hash,
-        used_ms: now_ms,
+        used_ms: ctx.now(),
     });
-    let mut row = settings::load(ctx, user_id)?;
-    row.used_tokens = used_tokens;
-    settings::put(ctx, user_id, &row);
-    Ok(ControlFlow::Continue(outcome))
+    ctx.settings(user_id)?.used_tokens = used_tokens;
+    Ok((outcome, Update::Applied))
 }

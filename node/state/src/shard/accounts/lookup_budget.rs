@@ -12,14 +12,12 @@ use roost_base::admission_policy::LOOKUPS;
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::UserRef;
 use roost_base::rate_limiters::Gcra;
-use roost_proto::storage::{AccountSettings, ChargeLookups, ChargedLookups, Outcome};
+use roost_proto::storage::{AccountSettings, ChargeLookups};
 use roost_proto::v1::{Code, Error as Rejection};
 
-use super::settings;
-use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
-use crate::storage::Error;
-use crate::storage::keys::Key;
+use crate::rows;
+use crate::shard::engine::context::Context;
+use crate::shard::engine::rejection::{Handled, done, reject, rejection};
 
 /// Maximum number of previously charged peers that are tracked per user, at 8 bytes each. Beyond
 /// this limit, the oldest peers are dropped.
@@ -53,21 +51,17 @@ pub fn too_many_lookups(wait_ms: u64) -> Rejection {
 }
 
 /// Charges the user for each peer that they have not been charged for yet.
-pub(crate) fn charge_lookups(
-    ctx: &mut ApplyContext<'_, '_>,
-    lookup: &ChargeLookups,
-) -> Result<Outcome, Error> {
+pub(crate) fn charge_lookups(ctx: &mut Context<'_>, lookup: &ChargeLookups) -> Handled {
     let user_id = UserRef::new(&lookup.user);
     if ctx.account(user_id)?.is_none() {
-        return Ok(rejected(Code::NotFound, "no such account"));
+        return reject(Code::NotFound, "no such account");
     }
-    let key = Key::Lookups(ctx.prefix(), user_id);
-    let mut row: ChargedLookups = ctx.txn.row(&key)?.unwrap_or_default();
+    let mut row = ctx.txn.modify_or_default(rows::Lookups, user_id)?;
     let mut new_peers: BTreeSet<u64> = lookup.recipient_hashes.iter().copied().collect();
     for peer in &row.recipient_hashes {
         new_peers.remove(peer);
     }
-    let mut account = settings::load(ctx, user_id)?;
+    let mut account = ctx.settings(user_id)?;
     let wait_before_ms = lookup_wait_ms(&account, ctx.now());
     if !new_peers.is_empty() {
         let mut budget = budget(&account);
@@ -76,25 +70,22 @@ pub(crate) fn charge_lookups(
         if lookup.force {
             budget.charge(now, cost);
         } else if let Err(wait) = budget.try_charge(now, cost, LOOKUPS.burst) {
-            return Ok(rejected_with(too_many_lookups(wait.as_millis() as u64)));
+            return Err(too_many_lookups(wait.as_millis() as u64).into());
         }
         account.lookup_budget_refilled_ms = budget.0.as_millis() as u64;
-        settings::put(ctx, user_id, &account);
         row.recipient_hashes.extend(new_peers);
         let excess = row.recipient_hashes.len().saturating_sub(CHARGED_PEERS_MAX);
         row.recipient_hashes.drain(..excess);
-        ctx.txn.put_row(&key, &row);
     }
     let wait_ms = lookup_wait_ms(&account, ctx.now());
     if wait_ms > 0 && wait_before_ms == 0 {
         // Make the user's sessions reattach, which is how they learn that they are restricted.
         ctx.reattach(user_id);
     }
-    Ok(if wait_ms > 0 && lookup.force {
-        rejected_with(too_many_lookups(wait_ms))
-    } else {
-        done()
-    })
+    if wait_ms > 0 && lookup.force {
+        return Err(too_many_lookups(wait_ms).into());
+    }
+    Ok(done())
 }
 
 fn budget(account: &AccountSettings) -> Gcra<Duration> {

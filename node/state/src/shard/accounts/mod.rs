@@ -1,4 +1,4 @@
-//! Accounts and their data: sign-up, devices, contacts, files, push targets and webhooks.
+//! Accounts and their data: sign-up, devices, contacts, memberships and changes of owner.
 
 pub(crate) mod app_users;
 pub(crate) mod chat_states;
@@ -7,15 +7,12 @@ pub(crate) mod devices;
 pub(crate) mod erasure_tombstone;
 pub(crate) mod lifecycle;
 pub(crate) mod lookup_budget;
-pub(crate) mod media;
+pub(crate) mod memberships;
+pub(crate) mod ownership;
 pub(crate) mod peers;
 pub(crate) mod pubsub;
-pub(crate) mod push_eligibility;
-pub(crate) mod push_targets_and_jobs;
 pub(crate) mod service_accounts;
-pub(crate) mod service_events;
 pub(crate) mod settings;
 pub(crate) mod sign_up;
 pub(crate) mod sms_budget;
 pub(crate) mod token_revocation;
-pub(crate) mod webhooks;

@@ -5,53 +5,31 @@
 
 use roost_base::ids::UserRef;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{AccessList, ErasedPeer, Number, Outcome, SetPeer, User};
+use roost_proto::storage::{AccessList, ErasedPeer, Number, SetPeer};
 use roost_proto::v1::Code;
 
-use crate::shard::engine::apply_context::ApplyContext;
+use crate::rows::{self, View as _};
+use crate::shard::engine::context::{Account, Context};
 use crate::shard::engine::outbox;
-use crate::shard::engine::rejection::{done, rejected};
+use crate::shard::engine::rejection::{Handled, done, reject};
 use crate::shard::engine::results::Disposition;
-use crate::storage::keys::{self, Key};
-use crate::storage::{Column, Error};
+use crate::storage::Error;
 
 /// Maximum number of peers that one step of an erasure removes.
 const ERASE_STEP_PEERS_MAX: usize = 512;
 
-/// Whether the restriction applies to direct contact between two accounts.
-pub(crate) fn needs_permission(from: UserRef<'_>, to: UserRef<'_>) -> bool {
-    let is_exempt = from == to || to.is_group() || from.is_service() || to.is_service();
-    !is_exempt && (from.is_app_user() || to.is_app_user())
-}
-
-/// Whether `from` may contact `to`, who belongs to this shard.
-pub(crate) fn may_contact(
-    ctx: &ApplyContext<'_, '_>,
-    from: UserRef<'_>,
-    to: UserRef<'_>,
-) -> Result<bool, Error> {
-    if !ctx.limits.restricts_app_users || !needs_permission(from, to) {
-        return Ok(true);
-    }
-    let key = Key::Access(ctx.prefix(), to, AccessList::Peers, from);
-    Ok(ctx.txn.get(&key.bytes())?.is_some())
-}
-
 /// Adds or removes one direction of a pair.
-pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPeer) -> Result<Outcome, Error> {
+pub(crate) fn set(ctx: &mut Context<'_>, set: &SetPeer) -> Handled {
     let user_id = UserRef::new(&set.user);
     let peer = UserRef::new(&set.peer);
     if !user_id.is_app_user() || !peer.is_app_user() || set.user == set.peer {
-        return Ok(rejected(
-            Code::Invalid,
-            "a pair consists of two different app users",
-        ));
+        return reject(Code::Invalid, "a pair consists of two different app users");
     }
-    let key = Key::Access(ctx.prefix(), user_id, AccessList::Peers, peer);
+    let key = (user_id, AccessList::Peers, peer);
     match (set.peer_incarnation, ctx.account(user_id)?) {
-        (0, _) => ctx.txn.delete_row(&key),
-        (number, Some(_)) => ctx.txn.put_row(&key, &Number { number }),
-        (_, None) => return Ok(rejected(Code::NotFound, "no such user")),
+        (0, _) => ctx.txn.delete(rows::Access, key),
+        (number, Some(_)) => ctx.txn.put(rows::Access, key, Number { number }),
+        (_, None) => return reject(Code::NotFound, "no such user"),
     }
     Ok(done())
 }
@@ -59,30 +37,26 @@ pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPeer) -> Result<Outco
 /// Ends a bounded number of a removed account's pairs. Returns their number, or `None` if the
 /// account has no pairs left. The number is 0 if the outbox is full.
 pub(crate) fn erase_step(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &User,
+    ctx: &mut Context<'_>,
+    user: &Account<'_>,
 ) -> Result<Option<usize>, Error> {
-    let range = keys::access_list_of(ctx.prefix(), user_id, AccessList::Peers, "");
-    let rows: Vec<_> = ctx
+    for (count, row) in ctx
         .txn
-        .scan(range)
-        .take(ERASE_STEP_PEERS_MAX + 1)
-        .collect::<Result<_, _>>()?;
-    for (count, (key, _)) in rows.into_iter().enumerate() {
-        let Key::Access(_, _, _, peer) = Key::decode(Column::State, &key)? else {
-            continue;
-        };
+        .scan(rows::Access, (user.id, AccessList::Peers))
+        .enumerate()
+    {
+        let ((_, list, peer), _) = row?;
         let erased = Content::ErasedPeer(ErasedPeer {
-            user: user_id.to_owned(),
+            user: user.id.to_owned(),
             incarnation: user.incarnation,
         });
         if count == ERASE_STEP_PEERS_MAX
-            || outbox::enqueue_receipts(ctx, vec![(peer.to_owned(), erased)])?.is_outbox_full()
+            || outbox::enqueue_receipts(ctx, vec![outbox::item(&peer, erased)])?.is_outbox_full()
         {
             return Ok(Some(count));
         }
-        ctx.txn.delete(key);
+        ctx.txn
+            .delete(rows::Access, (user.id, list, UserRef::new(&peer)));
     }
     Ok(None)
 }
@@ -90,21 +64,19 @@ pub(crate) fn erase_step(
 /// Removes an erased peer, unless their account has been recreated and allowed again. Returns
 /// `Dropped` if the item is malformed.
 pub(crate) fn handle_erased(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     user_id: UserRef<'_>,
     peer: &ErasedPeer,
 ) -> Result<Disposition, Error> {
     let peer_user = UserRef::new(&peer.user);
-    if !ctx.owns(user_id) || !peer_user.is_valid() {
+    if !peer_user.is_valid() {
         return Ok(Disposition::Dropped);
     }
-    let key = Key::Access(ctx.prefix(), user_id, AccessList::Peers, peer_user);
-    if ctx
+    let row = ctx
         .txn
-        .row::<Number>(&key)?
-        .is_some_and(|row| row.number <= peer.incarnation)
-    {
-        ctx.txn.delete_row(&key);
+        .modify(rows::Access, (user_id, AccessList::Peers, peer_user))?;
+    if let Some(row) = row.filter(|row| row.number <= peer.incarnation) {
+        row.delete();
     }
     Ok(Disposition::Applied)
 }

@@ -3,19 +3,16 @@
 //!
 //! The shard only stores the payloads. Access control is enforced on read.
 
-use std::ops::ControlFlow;
-
 use roost_base::ids::UserRef;
 use roost_proto::storage::{
-    Access, AccountSettings, ItemRow, Outcome, Publish, Retract, TopicOptions, TopicRow,
+    Access, AccountSettings, ItemRow, Publish, Retract, TopicOptions, TopicRow,
 };
 use roost_proto::v1::Code;
 
-use super::settings;
-use crate::shard::engine::apply_context::{ApplyContext, subtract};
-use crate::shard::engine::rejection::{done, rejected};
-use crate::storage::keys::{self, Key};
-use crate::storage::{Column, Error, value};
+use crate::rows::{self, View as _};
+use crate::shard::engine::context::{Context, subtract};
+use crate::shard::engine::rejection::{Handled, done, reject};
+use crate::storage::Error;
 
 /// Topic where devices store their pending XMPP receipts as private notes, keyed by device number.
 pub const PENDING_RECEIPTS_TOPIC: &str = "roost:notes";
@@ -51,136 +48,111 @@ pub const TOPIC_PRIVATE: TopicOptions = TopicOptions {
 
 /// Publishes or replaces an item, and sets its topic's options. Republishing the same item is a
 /// no-op.
-pub(crate) fn publish(ctx: &mut ApplyContext<'_, '_>, publish: &Publish) -> Result<Outcome, Error> {
-    let Publish { topic, item, .. } = publish;
-    let user = UserRef::new(&publish.user);
-    if let ControlFlow::Break(rejection) = settings::authorize_device(ctx, user, publish.by_device)?
-    {
-        return Ok(rejection);
+pub(crate) fn publish(ctx: &mut Context<'_>, publish: &Publish) -> Handled {
+    let Publish {
+        topic,
+        item,
+        payload,
+        ..
+    } = publish;
+    let user = ctx
+        .authorize_device(UserRef::new(&publish.user), publish.by_device)?
+        .id;
+    let mut account = ctx.settings(user)?;
+    let mut row = ctx.txn.modify_or_default(rows::Topic, (user, topic))?;
+    if !row.existed() && account.topics >= TOPICS_MAX {
+        return reject(
+            Code::QueueFull,
+            "the account has too many topics: delete one first",
+        );
     }
-    let prefix = ctx.prefix();
-    let mut account = settings::load(ctx, user)?;
-    let existing_topic: Option<TopicRow> = ctx.txn.row(&Key::Topic(prefix, user, topic))?;
-    account.topics += u32::from(existing_topic.is_none());
-    if account.topics > TOPICS_MAX {
-        let reason = "the account has too many topics: delete one first";
-        return Ok(rejected(Code::QueueFull, reason));
-    }
-    let mut row = existing_topic.unwrap_or_default();
-    let options = publish.options.or(row.options).unwrap_or(TOPIC_DEFAULT);
-    row.options = Some(options);
-    let old_item: Option<ItemRow> = ctx.txn.row(&Key::Item(prefix, user, topic, item))?;
-    let is_new = old_item
-        .as_ref()
-        .is_none_or(|old_item| old_item.payload != publish.payload);
-    if !item.is_empty() && is_new {
-        match old_item {
-            Some(old_item) => {
-                account.published_bytes =
-                    subtract(account.published_bytes, item_bytes(item, &old_item))
-            }
-            None => row.items += 1,
-        }
+    let old_item = ctx.txn.get(rows::Item, (user, topic, item))?;
+    if !item.is_empty() && old_item.as_ref().is_none_or(|old| old.payload != *payload) {
         let new_item = ItemRow {
-            payload: publish.payload.clone(),
+            payload: payload.clone(),
             number: row.next_number,
         };
-        row.next_number += 1;
-        account.published_bytes += item_bytes(item, &new_item);
-        if account.published_bytes > BYTES_MAX {
+        let old_bytes = old_item.as_ref().map_or(0, |old| item_bytes(item, old));
+        let bytes = subtract(account.published_bytes, old_bytes) + item_bytes(item, &new_item);
+        if bytes > BYTES_MAX {
             let reason = "the account's published items exceed its quota: delete some first";
-            return Ok(rejected(Code::QueueFull, reason));
+            return reject(Code::QueueFull, reason);
         }
-        ctx.txn
-            .put_row(&Key::Item(prefix, user, topic, item), &new_item);
+        account.published_bytes = bytes;
+        row.items += u32::from(old_item.is_none());
+        row.next_number += 1;
+        ctx.txn.put(rows::Item, (user, topic, item), new_item);
     }
+    account.topics += u32::from(!row.existed());
+    let options = publish.options.or(row.options).unwrap_or(TOPIC_DEFAULT);
+    row.options = Some(options);
     let items_max = options.items_max.clamp(1, ITEMS_MAX);
     if row.items > items_max {
         evict_oldest(ctx, (user, topic), &mut row, &mut account, items_max)?;
     }
-    ctx.txn.put_row(&Key::Topic(prefix, user, topic), &row);
-    settings::put(ctx, user, &account);
     Ok(done())
 }
 
 /// Deletes an item or an entire topic.
-pub(crate) fn retract(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<Outcome, Error> {
-    if let ControlFlow::Break(rejection) =
-        settings::authorize_device(ctx, UserRef::new(&retract.user), retract.by_device)?
-    {
-        return Ok(rejection);
-    }
-    delete(ctx, retract)?;
+pub(crate) fn retract(ctx: &mut Context<'_>, retract: &Retract) -> Handled {
+    ctx.authorize_device(UserRef::new(&retract.user), retract.by_device)?;
+    delete(
+        ctx,
+        UserRef::new(&retract.user),
+        &retract.topic,
+        &retract.item,
+    )?;
     Ok(done())
 }
 
-fn delete(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<(), Error> {
-    let Retract { topic, item, .. } = retract;
-    let user = UserRef::new(&retract.user);
-    let topic_key = Key::Topic(ctx.prefix(), user, topic);
-    let Some(mut row) = ctx.txn.row::<TopicRow>(&topic_key)? else {
+fn delete(ctx: &Context<'_>, user: UserRef<'_>, topic: &str, item: &str) -> Result<(), Error> {
+    let Some(mut row) = ctx.txn.modify(rows::Topic, (user, topic))? else {
         return Ok(());
     };
-    let mut account = settings::load(ctx, user)?;
+    let mut account = ctx.settings(user)?;
     if item.is_empty() {
         evict_oldest(ctx, (user, topic), &mut row, &mut account, 0)?;
         account.topics -= 1;
-        ctx.txn.delete_row(&topic_key);
-    } else {
-        let key = Key::Item(ctx.prefix(), user, topic, item);
-        let Some(old_item) = ctx.txn.row::<ItemRow>(&key)? else {
-            return Ok(());
-        };
+        row.delete();
+    } else if let Some(old_item) = ctx.txn.modify(rows::Item, (user, topic, item))? {
         row.items -= 1;
         account.published_bytes = subtract(account.published_bytes, item_bytes(item, &old_item));
-        ctx.txn.delete_row(&key);
-        ctx.txn.put_row(&topic_key, &row);
+        old_item.delete();
     }
-    settings::put(ctx, user, &account);
     Ok(())
 }
 
 /// Deletes the notes of a removed device.
 pub(crate) fn remove_device(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     user: UserRef<'_>,
     device: u32,
 ) -> Result<(), Error> {
     for topic in [PENDING_RECEIPTS_TOPIC, MESSAGE_IDS_TOPIC] {
-        let retract = Retract {
-            user: user.to_owned(),
-            topic: topic.to_owned(),
-            item: device.to_string(),
-            ..Retract::default()
-        };
-        delete(ctx, &retract)?;
+        delete(ctx, user, topic, &device.to_string())?;
     }
     Ok(())
 }
 
 /// Deletes the oldest items until `keep_count` remain.
 fn evict_oldest(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     (user, topic): (UserRef<'_>, &str),
     row: &mut TopicRow,
     account: &mut AccountSettings,
     keep_count: u32,
 ) -> Result<(), Error> {
     let mut items = Vec::new();
-    for result in ctx.txn.scan(keys::items_of(ctx.prefix(), user, topic)) {
-        let (key, value) = result?;
-        let Key::Item(_, _, _, id) = Key::decode(Column::State, &key)? else {
-            continue;
-        };
-        let item: ItemRow = value::decode("published item", &key, value)?;
-        items.push((item.number, item_bytes(id, &item), key.clone()));
+    for result in ctx.txn.scan(rows::Item, (user, topic)) {
+        let ((_, _, id), item) = result?;
+        items.push((item.number, item_bytes(&id, &item), id));
     }
     items.sort_unstable_by_key(|(number, ..)| *number);
     let excess = items.len().saturating_sub(keep_count as usize);
-    for (_, bytes, key) in items.into_iter().take(excess) {
+    for (_, bytes, id) in items.into_iter().take(excess) {
         account.published_bytes = subtract(account.published_bytes, bytes);
         row.items -= 1;
-        ctx.txn.delete(key);
+        ctx.txn.delete(rows::Item, (user, topic, &id));
     }
     Ok(())
 }

@@ -6,24 +6,20 @@
 
 use roost_base::ids::UserRef;
 use roost_proto::storage::service_change::Change;
-use roost_proto::storage::{
-    AddDevice, ChangeService, Outcome, ServiceAccount, WebhookState, outcome,
-};
+use roost_proto::storage::{AddDevice, ChangeService, ServiceAccount, WebhookState, outcome};
 use roost_proto::v1::Code;
 
-use super::{devices, settings, webhooks};
-use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::{done, rejected};
-use crate::storage::Error;
+use super::devices;
+use crate::shard::delivery::webhooks;
+use crate::shard::engine::context::Context;
+use crate::shard::engine::rejection::{Handled, done, reject};
+use crate::shard::queue::history;
 
 /// Maximum number of tokens per service account. Adding more fails with `QUEUE_FULL`.
 const SERVICE_TOKENS_MAX: usize = 16;
 
 /// Updates a service account, creating the account and its device if needed.
-pub(crate) fn change(
-    ctx: &mut ApplyContext<'_, '_>,
-    command: &ChangeService,
-) -> Result<Outcome, Error> {
+pub(crate) fn change(ctx: &mut Context<'_>, command: &ChangeService) -> Handled {
     let user_id = UserRef::new(&command.user);
     let change = command
         .change
@@ -32,22 +28,22 @@ pub(crate) fn change(
     let Some(change) = change.filter(|_| user_id.is_service()) else {
         let reason =
             "a service account name must not be a phone number or start with user. or group.";
-        return Ok(rejected(Code::Invalid, reason));
+        return reject(Code::Invalid, reason);
     };
-    let mut service = settings::load(ctx, user_id)?.service.unwrap_or_default();
+    let mut service = ctx.settings(user_id)?.service.clone().unwrap_or_default();
     if !apply(&mut service, change) {
-        return Ok(rejected(
+        return reject(
             Code::QueueFull,
             "a service account can have at most 16 tokens",
-        ));
+        );
     }
     // Revoking a token of a mistyped account name must not look like a success.
     if matches!(change, Change::Revoke(_)) && ctx.account(user_id)?.is_none() {
-        return Ok(rejected(Code::NotFound, "no such account"));
+        return reject(Code::NotFound, "no such account");
     }
     let add = AddDevice {
         user: user_id.to_owned(),
-        name: devices::SERVICE_DEVICE_NAME.to_owned(),
+        name: history::SERVICE_DEVICE_NAME.to_owned(),
         key_hash: command.key_hash.clone(),
         ..AddDevice::default()
     };
@@ -58,7 +54,7 @@ pub(crate) fn change(
     let mut user = ctx
         .account(user_id)?
         .expect("the account should exist after adding its device");
-    let mut row = settings::load(ctx, user_id)?;
+    let mut row = ctx.settings(user_id)?;
     let webhook_device = service.webhook.as_ref().map(|_| device.device);
     let old_webhook_device = user.webhook.as_ref().map(|calls| calls.device);
     // A retried command must not schedule another call.
@@ -66,7 +62,10 @@ pub(crate) fn change(
         return Ok(done());
     }
     webhooks::cancel(ctx, &mut user);
-    let seq = user.webhook.map_or(user.next_seq - 1, |calls| calls.seq);
+    let seq = user
+        .webhook
+        .as_ref()
+        .map_or(user.queue.last_seq(), |calls| calls.seq);
     user.webhook = webhook_device.map(|device| {
         Box::new(WebhookState {
             device,
@@ -78,10 +77,8 @@ pub(crate) fn change(
                 .is_some_and(|webhook| webhook.wants_events),
         })
     });
-    webhooks::schedule(ctx, user_id, &mut user);
-    ctx.txn.put_user(user_id, user);
+    webhooks::schedule(ctx, &mut user);
     row.service = Some(service);
-    settings::put(ctx, user_id, &row);
     Ok(done())
 }
 

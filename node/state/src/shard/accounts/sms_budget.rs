@@ -4,31 +4,33 @@
 //! Anyone can compute a number's shard, so an attacker could deliberately exhaust a per-shard
 //! budget. `limiter/sms_budget.rs` selects the shard.
 
-use roost_proto::storage::{AppliedState, Limits, Outcome, ReserveSms};
+use roost_proto::storage::{AppliedState, Limits, ReserveSms};
 use roost_proto::v1::{Code, Error as Rejection};
 
-use crate::shard::engine::apply_context::{ApplyContext, DAY_MS, day};
-use crate::shard::engine::rejection::{done, rejected_with, rejection};
+use crate::shard::engine::context::Context;
+use crate::shard::engine::rejection::{Handled, done, rejection};
+use crate::time::{DAY_MS, day};
 
 /// Reserves or refunds one SMS in today's budget (UTC, shard time). A retried command counts once,
 /// unless another command was applied in between.
-pub(crate) fn reserve_sms(ctx: &mut ApplyContext<'_, '_>, command: &ReserveSms) -> Outcome {
+pub(crate) fn reserve_sms(ctx: &mut Context<'_>, command: &ReserveSms) -> Handled {
     if ctx.applied.last_sms_request == command.request_id {
-        return done();
+        return Ok(done());
     }
     if command.is_refund {
         if ctx.applied.sms_day == ctx.today() {
             ctx.applied.sms_count = ctx.applied.sms_count.saturating_sub(1);
         }
         ctx.applied.last_sms_request = command.request_id;
-        return done();
+        return Ok(done());
     }
     match try_reserve(&mut ctx.applied, &ctx.limits, command.request_id) {
-        Ok(()) => done(),
-        Err(wait_ms) => rejected_with(Rejection {
+        Ok(()) => Ok(done()),
+        Err(wait_ms) => Err(Rejection {
             retry_after_ms: wait_ms,
             ..rejection(Code::TooManyRequests, "no more PINs can be sent today")
-        }),
+        }
+        .into()),
     }
 }
 

@@ -5,27 +5,20 @@
 //! also covers every token that has been used, whatever its `iat`.
 
 use roost_base::ids::{UserHash, UserRef};
-use roost_proto::storage::{
-    AccountSettings, FormerAccount, Outcome, RevokeTokens, RevokedTokens, TokenDevice,
-};
+use roost_proto::storage::{AccountSettings, RevokeTokens, RevokedTokens, TokenDevice};
 use roost_proto::v1::Code;
 
-use super::{erasure_tombstone, settings};
-use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::{done, rejected};
+use crate::rows::{self, View as _};
+use crate::shard::engine::context::Context;
+use crate::shard::engine::rejection::{Handled, done, reject};
 use crate::storage::Error;
-use crate::storage::keys::Key;
 
 /// Maximum number of revoked tokens that are remembered by their hash: twice as many as a user can
 /// log in with during a token's lifetime.
 const HASHES_MAX: usize = 64;
 
-/// Revokes the tokens that exist now. The caller stores `account`.
-pub(crate) fn revoke_all(
-    ctx: &ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    account: &mut AccountSettings,
-) {
+/// Revokes the tokens that exist now.
+pub(crate) fn revoke_all(ctx: &Context<'_>, user_id: UserRef<'_>, account: &mut AccountSettings) {
     if !user_id.is_app_user() {
         return;
     }
@@ -39,36 +32,40 @@ pub(crate) fn revoke_all(
 
 /// Revokes the tokens that exist now for an account that is erased or being erased, which they
 /// could create again. Rejects the command if there has never been such an account.
-pub(crate) fn revoke_after_erasure(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-) -> Result<Outcome, Error> {
-    let mut account = settings::load(ctx, user_id)?;
-    if ctx.txn.user(user_id)?.is_some_and(|user| user.removed) {
-        revoke_all(ctx, user_id, &mut account);
-        settings::put(ctx, user_id, &account);
+pub(crate) fn revoke_after_erasure(ctx: &Context<'_>, user_id: UserRef<'_>) -> Handled {
+    if ctx.user(user_id)?.is_some() {
+        revoke_all(ctx, user_id, &mut *ctx.settings(user_id)?);
         return Ok(done());
     }
-    let Some(mut tombstone) = erasure_tombstone::load_tombstone(ctx, user_id)? else {
-        return Ok(rejected(Code::NotFound, "no such account"));
+    let Some(mut tombstone) = ctx
+        .txn
+        .modify(rows::FormerAccount, ctx.user_hash(user_id))?
+    else {
+        return reject(Code::NotFound, "no such account");
     };
-    account.revoked_tokens = tombstone.revoked_tokens;
-    revoke_all(ctx, user_id, &mut account);
-    tombstone.revoked_tokens = account.revoked_tokens;
-    let key = Key::FormerAccount(ctx.prefix(), ctx.user_hash(user_id));
-    ctx.txn.put_row(&key, &tombstone);
+    if user_id.is_app_user() {
+        let tokens = RevokedTokens {
+            issued_before_ms: ctx.client_now(),
+            hashes: Vec::new(),
+        };
+        merge(&mut tombstone.revoked_tokens, &tokens);
+    }
     Ok(done())
 }
 
 /// Whether a token is revoked. Times are compared in seconds, the resolution of `iat`.
 pub(crate) fn is_revoked(
-    ctx: &ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     user_id: UserRef<'_>,
     token: &TokenDevice,
 ) -> Result<bool, Error> {
-    let revoked = match erasure_tombstone::load_tombstone(ctx, user_id)? {
+    let revoked = match ctx.txn.get(rows::FormerAccount, ctx.user_hash(user_id))? {
         Some(tombstone) => tombstone.revoked_tokens,
-        None => settings::load(ctx, user_id)?.revoked_tokens,
+        None => {
+            ctx.txn
+                .get_or_default(rows::Settings, user_id)?
+                .revoked_tokens
+        }
     };
     Ok(revoked.is_some_and(|revoked| {
         token.issued_ms / 1000 < revoked.issued_before_ms / 1000
@@ -77,23 +74,19 @@ pub(crate) fn is_revoked(
 }
 
 /// Reapplies a revocation after a restore, even if the backup does not have the account.
-pub(crate) fn replay(
-    ctx: &mut ApplyContext<'_, '_>,
-    command: &RevokeTokens,
-) -> Result<Outcome, Error> {
+pub(crate) fn replay(ctx: &mut Context<'_>, command: &RevokeTokens) -> Handled {
     let (Ok(user_hash), Some(tokens)) = (command.user_hash[..].try_into(), &command.tokens) else {
-        return Ok(rejected(Code::Invalid, "invalid token revocation"));
+        return reject(Code::Invalid, "invalid token revocation");
     };
     let user_id = UserRef::new(&command.user);
-    if user_id.is_app_user() && ctx.owns(user_id) && ctx.txn.user(user_id)?.is_some() {
-        let mut account = settings::load(ctx, user_id)?;
+    if user_id.is_app_user() && ctx.owns(user_id) && ctx.user(user_id)?.is_some() {
+        let mut account = ctx.settings(user_id)?;
         merge(&mut account.revoked_tokens, tokens);
-        settings::put(ctx, user_id, &account);
     } else {
-        let key = Key::FormerAccount(ctx.prefix(), UserHash(user_hash));
-        let mut tombstone: FormerAccount = ctx.txn.row(&key)?.unwrap_or_default();
+        let mut tombstone = ctx
+            .txn
+            .modify_or_default(rows::FormerAccount, UserHash(user_hash))?;
         merge(&mut tombstone.revoked_tokens, tokens);
-        ctx.txn.put_row(&key, &tombstone);
     }
     Ok(done())
 }
@@ -109,6 +102,6 @@ pub(crate) fn merge(revoked: &mut Option<RevokedTokens>, new: &RevokedTokens) {
 }
 
 /// The hash is keyed, because it outlives the account, and a token's claims may be guessable.
-fn hash(ctx: &ApplyContext<'_, '_>, token_hash: &[u8]) -> u64 {
+fn hash(ctx: &Context<'_>, token_hash: &[u8]) -> u64 {
     ctx.secret.hash_u64("revoked token", &[token_hash])
 }

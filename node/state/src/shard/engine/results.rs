@@ -1,23 +1,4 @@
-//! Results of the steps within a command. Storage errors are separate, and always the `Err` of the
-//! enclosing `Result`.
-//!
-//! A step that can end its command early returns a [`ControlFlow`](std::ops::ControlFlow), which
-//! breaks with the command's outcome.
-
-use roost_proto::v1::Error as Rejection;
-
-/// Result of a check or step that may reject a request.
-#[must_use]
-pub(crate) enum Verdict<T = ()> {
-    Accepted(T),
-    Rejected(Rejection),
-}
-
-impl<T> From<Result<T, Rejection>> for Verdict<T> {
-    fn from(result: Result<T, Rejection>) -> Self {
-        result.map_or_else(Self::Rejected, Self::Accepted)
-    }
-}
+//! Results of the steps within a command that cannot reject it.
 
 /// Result of a step that needs capacity in an outbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,17 +6,19 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 use roost_base::ids::UserRef;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{JoinState, Membership, OutboxItem, Recipient};
+use roost_proto::storage::{FormerAccount, GroupRow, JoinState, MemberRow, Membership, Recipient};
 use roost_proto::v1::{Cursor, Envelope, GroupNotice, GroupRole, Kind, MemberLeft};
 
-use super::group_state::{GroupState, to_group_member};
+use super::group_state::{self, Draft, Group, to_group_member};
 use super::{fan_out, former_members};
+use crate::rows;
 use crate::shard::accounts::erasure_tombstone;
-use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
-use crate::shard::engine::results::Admission;
+use crate::shard::engine::context::Context;
+use crate::shard::engine::rejection::Handled;
+use crate::shard::engine::results::Update;
 use crate::shard::engine::{outbox, timers};
 use crate::storage::Error;
-use crate::storage::keys::Key;
+use crate::time::DAY_MS;
 
 /// Time to live of a change notice in a member's queue.
 pub(super) const NOTICE_TTL_MS: u64 = 30 * DAY_MS;
@@ -40,131 +42,139 @@ pub(super) enum Cause {
     Response,
 }
 
-/// Stores a changed group and notifies its members. `notice` identifies who made the change.
-/// Returns `OutboxFull` and writes nothing if the outbox is full.
-pub(super) fn store(
-    ctx: &mut ApplyContext<'_, '_>,
-    before: &GroupState,
-    after: &mut GroupState,
+/// Replaces a group with its changed draft and notifies its members. `notice` identifies who made
+/// the change. Returns the group, unless it is now erased. If the outbox is full, rejects the
+/// change.
+pub(super) fn store<'a>(
+    ctx: &mut Context<'_>,
+    mut group: Group<'a>,
+    draft: Draft<'_>,
     notice: GroupNotice,
     cause: Cause,
-) -> Result<Admission, Error> {
-    let removed = before.recipients(|number| !after.members.contains_key(&number));
+) -> Handled<Option<Group<'a>>> {
+    let removed = group_state::recipients(&group.members, |number, _| {
+        !draft.members.contains_key(&number)
+    });
     let former_members = if cause == Cause::Response {
         &[][..]
     } else {
         &removed
     };
-    let notice = GroupNotice {
-        group: after.name.clone(),
-        name: after.row.name.clone(),
-        only_admins_post: after.row.only_admins_post,
-        ..notice
-    };
     let actor = (cause != Cause::Response).then(|| notice.by.clone());
-    if notify_members(ctx, before, after, former_members, notice, cause)?.is_outbox_full() {
-        return Ok(Admission::OutboxFull);
-    }
-    if !removed.is_empty() && after.user.next_seq > before.user.next_seq {
-        after.row.last_removal_seq = before.user.next_seq;
+    let notice = describe(group.id, &draft.row, notice);
+    let is_announced =
+        notify_members(ctx, &group, &draft, former_members, notice, cause)? == Update::Applied;
+    let before = std::mem::replace(&mut group.members, draft.members);
+    let service = std::mem::replace(&mut *group.row, draft.row).service;
+    if is_announced {
+        if !removed.is_empty() {
+            group.row.last_removal_seq = group.row.next_seq;
+        }
+        group.row.next_seq += 1;
     }
     if matches!(cause, Cause::Request | Cause::Removal) {
         for member in &removed {
-            former_members::add(ctx, after, UserRef::new(&member.user))?;
+            former_members::add(ctx, &mut group, UserRef::new(&member.user))?;
         }
     }
-    let prefix = ctx.prefix();
-    if !after.exists() {
-        return erase(ctx, after).map(|()| Admission::Admitted);
+    if !group.is_needed() {
+        erase(ctx, group)?;
+        return Ok(None);
     }
-    if after.is_closed() {
-        after.row.name.clear();
-        after.row.invite_hash.clear();
-        ctx.txn.delete_row(&Key::Profile(prefix, after.id()));
+    if group.is_closed() {
+        group.row.name.clear();
+        group.row.invite_hash.clear();
+        ctx.txn.delete(rows::Profile, group.id);
     }
-    for member in removed {
+    for Recipient { member_number, .. } in removed {
         report_departure(
             ctx,
-            before,
-            member.member_number,
-            actor.as_deref().map(UserRef::new),
+            &group,
+            &service,
+            &before[&member_number],
+            actor.as_deref(),
         )?;
-        let key = Key::Member(prefix, after.id(), member.member_number);
-        ctx.txn.delete_row(&key);
+        ctx.txn.delete(rows::Member, (group.id, member_number));
     }
-    for (number, member) in &after.members {
-        if before.members.get(number) != Some(member) {
-            let key = Key::Member(prefix, after.id(), *number);
-            ctx.txn.put_row(&key, member);
+    for (number, member) in &group.members {
+        if before.get(number) != Some(member) {
+            ctx.txn
+                .put(rows::Member, (group.id, *number), member.clone());
         }
     }
-    if !before.exists() {
-        erasure_tombstone::clear_tombstone(ctx, after.id(), &after.user)?;
+    if !group.row.existed() {
+        erasure_tombstone::clear(ctx, group.id)?;
     }
-    ctx.txn.put_row(&Key::Group(prefix, after.id()), &after.row);
-    after.put_user(ctx);
-    Ok(Admission::Admitted)
+    Ok(Some(group))
 }
 
-pub(super) fn erase(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Result<(), Error> {
-    if let Some(job) = group.user.group_job.take() {
-        timers::remove(ctx, job);
-    }
-    erasure_tombstone::erase(ctx, group.id(), &group.user)
+pub(super) fn erase(ctx: &Context<'_>, mut group: Group<'_>) -> Result<(), Error> {
+    timers::cancel(ctx, &mut group.row.job);
+    let numbers = FormerAccount {
+        incarnation: group.row.incarnation,
+        ..FormerAccount::default()
+    };
+    drop(group.row);
+    erasure_tombstone::erase(ctx, group.id, numbers)
 }
 
 /// Tells the service account of an app group that a member is gone. `actor` is `None` if the
 /// member's shard reported it. The outbox limit does not apply, because a member leaves only once.
 fn report_departure(
-    ctx: &mut ApplyContext<'_, '_>,
-    group: &GroupState,
-    number: u64,
-    actor: Option<UserRef<'_>>,
+    ctx: &mut Context<'_>,
+    group: &Group<'_>,
+    service: &str,
+    member: &MemberRow,
+    actor: Option<&str>,
 ) -> Result<(), Error> {
-    let service = &group.row.service;
-    let member = &group.members[&number];
     let never_joined = actor.is_none() && member.join_state() == JoinState::Pending;
     if service.is_empty() || never_joined {
         return Ok(());
     }
     let event = MemberLeft {
-        group: group.name.clone(),
+        group: group.id.to_owned(),
         user: member.user.clone(),
-        by: actor
-            .map_or(member.user.as_str(), UserRef::as_str)
-            .to_owned(),
+        by: actor.unwrap_or(&member.user).to_owned(),
         added_at: Some(Cursor {
-            incarnation: group.user.incarnation,
             seq: member.added_at_seq,
+            ..group.next_ref()
         }),
     };
-    let item = OutboxItem {
-        to: service.clone(),
-        content: Some(Content::MemberLeft(event)),
-    };
+    let item = outbox::item(service, Content::MemberLeft(event));
     outbox::enqueue_item(ctx, ctx.shard_of(UserRef::new(service)), item)
 }
 
 /// Notifies members of a change and invites new members. New members and `former_members` get a
-/// notice about themselves only.
+/// notice about themselves only. Returns `Applied` if this has used the next seq.
 fn notify_members(
-    ctx: &mut ApplyContext<'_, '_>,
-    before: &GroupState,
-    after: &mut GroupState,
+    ctx: &mut Context<'_>,
+    before: &Group<'_>,
+    after: &Draft<'_>,
     former_members: &[Recipient],
     notice: GroupNotice,
     cause: Cause,
-) -> Result<Admission, Error> {
-    let new_members = after.recipients(|number| !before.members.contains_key(&number));
-    let existing_members = after.recipients(|number| before.members.contains_key(&number));
+) -> Handled<Update> {
+    let new_members = group_state::recipients(&after.members, |number, _| {
+        !before.members.contains_key(&number)
+    });
+    let existing_members = group_state::recipients(&after.members, |number, _| {
+        before.members.contains_key(&number)
+    });
     let update = after.notice_since(before, notice.clone());
     if new_members.is_empty()
         && former_members.is_empty()
         && (existing_members.is_empty() || update.is_none())
     {
-        return Ok(Admission::Admitted);
+        return Ok(Update::Skipped);
     }
-    let envelope = next_notice(ctx, after, notice);
+    let envelope = notice_envelope(
+        ctx,
+        Cursor {
+            incarnation: after.row.incarnation,
+            seq: after.row.next_seq,
+        },
+        notice,
+    );
     let update = update.map(|update| Envelope {
         body: fan_out::notice_body(update),
         ..envelope.clone()
@@ -179,7 +189,7 @@ fn notify_members(
             )?);
         }
         if !blocked_members.is_empty() {
-            return Ok(Admission::OutboxFull);
+            return outbox::overloaded();
         }
     }
     outbox::enqueue_group_message(
@@ -216,31 +226,24 @@ fn notify_members(
         let missed_members = fan_out::send(ctx, &existing_members, update, NOTICE_TTL_MS)?;
         ctx.effects.dropped_copies += missed_members.len() as u64;
     }
-    Ok(Admission::Admitted)
+    Ok(Update::Applied)
 }
 
-/// Announces the users who have joined since the last announcement to all members. The caller
-/// stores the group's user row.
-pub(super) fn announce_joins(
-    ctx: &mut ApplyContext<'_, '_>,
-    group: &mut GroupState,
-) -> Result<(), Error> {
+/// Announces the users who have joined since the last announcement to all members.
+pub(super) fn announce_joins(ctx: &mut Context<'_>, group: &mut Group<'_>) -> Result<(), Error> {
     let mut joins_by_inviter: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (number, member) in &mut group.members {
         if member.join_state() == JoinState::Unannounced {
             member.set_join_state(JoinState::Done);
             let by = std::mem::take(&mut member.inviter);
             joins_by_inviter.entry(by).or_default().push(*number);
-            let key = Key::Member(ctx.prefix(), UserRef::new(&group.name), *number);
-            ctx.txn.put_row(&key, member);
+            ctx.txn
+                .put(rows::Member, (group.id, *number), member.clone());
         }
     }
     for (by, numbers) in joins_by_inviter {
         let members = || numbers.iter().map(|number| &group.members[number]);
         let notice = GroupNotice {
-            group: group.name.clone(),
-            name: group.row.name.clone(),
-            only_admins_post: group.row.only_admins_post,
             added: members().map(|member| member.user.clone()).collect(),
             roles: members()
                 .filter(|member| member.role() > GroupRole::Member)
@@ -250,26 +253,38 @@ pub(super) fn announce_joins(
             ..GroupNotice::default()
         };
         // If only one member joined, they do not need to be notified of their own join.
-        let recipients = group.recipients(|number| numbers != [number]);
-        let envelope = next_notice(ctx, group, notice);
-        let missed_members = fan_out::send(ctx, &recipients, &envelope, NOTICE_TTL_MS)?;
-        ctx.effects.dropped_copies += missed_members.len() as u64;
+        let recipients = group_state::recipients(&group.members, |number, _| numbers != [number]);
+        announce(ctx, group, &recipients, notice)?;
     }
     Ok(())
 }
 
-/// Builds a notice with the group's next seq.
-pub(super) fn next_notice(
-    ctx: &ApplyContext<'_, '_>,
-    group: &mut GroupState,
+/// Sends a notice with the group's next seq to some members.
+pub(super) fn announce(
+    ctx: &mut Context<'_>,
+    group: &mut Group<'_>,
+    to: &[Recipient],
     notice: GroupNotice,
-) -> Envelope {
-    let envelope = notice_envelope(ctx, Cursor::default(), notice);
-    fan_out::assign_seq(UserRef::new(&group.name), &mut group.user, envelope)
+) -> Result<(), Error> {
+    let notice = describe(group.id, &group.row, notice);
+    let envelope = group.assign_seq(notice_envelope(ctx, Cursor::default(), notice));
+    let missed_members = fan_out::send(ctx, to, &envelope, NOTICE_TTL_MS)?;
+    ctx.effects.dropped_copies += missed_members.len() as u64;
+    Ok(())
+}
+
+/// Adds a group's address and settings to a notice.
+pub(super) fn describe(group: UserRef<'_>, row: &GroupRow, notice: GroupNotice) -> GroupNotice {
+    GroupNotice {
+        group: group.to_owned(),
+        name: row.name.clone(),
+        only_admins_post: row.only_admins_post,
+        ..notice
+    }
 }
 
 pub(super) fn notice_envelope(
-    ctx: &ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     message_ref: Cursor,
     notice: GroupNotice,
 ) -> Envelope {
@@ -279,6 +294,7 @@ pub(super) fn notice_envelope(
         message_ref: Some(message_ref),
         body: fan_out::notice_body(notice),
         sent_at_ms: ctx.client_now(),
+        accepted_ms: ctx.client_now(),
         ..Envelope::default()
     }
 }

@@ -8,13 +8,12 @@ use roost_base::ids::{UserHash, UserRef};
 use roost_proto::storage::{FileRecipients, Recipient, job};
 use roost_proto::v1::{Code, Envelope};
 
-use crate::shard::accounts::media::UPLOAD_MAX_MS;
-use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::rejection;
-use crate::shard::engine::results::Verdict;
+use crate::rows::{self, View as _};
+use crate::shard::delivery::media::UPLOAD_MAX_MS;
+use crate::shard::engine::context::Context;
+use crate::shard::engine::rejection::{Handled, reject};
 use crate::shard::engine::timers;
-use crate::storage::Error;
-use crate::storage::keys::Key;
+use crate::shard::queue::refs;
 
 /// Maximum number of different members to whom one file can be sent through a group. Beyond it, the
 /// message is rejected.
@@ -23,7 +22,7 @@ const RECIPIENTS_MAX: usize = 8_192;
 /// Returns the value that stands for a user in [`FileRecipients`].
 #[must_use]
 pub fn recipient_hash(secret: &ClusterSecret, user: UserRef<'_>) -> u64 {
-    u128::from_be_bytes(secret.user_hash(user.as_str()).0) as u64
+    refs::short_hash(secret.user_hash(user.as_str()))
 }
 
 /// Returns the hash in a record's key. It covers the sender, so referring to another user's file
@@ -39,14 +38,14 @@ pub(crate) fn file_hash(
 
 /// Adds a message's recipients to the record of its file, if any. A rejection writes nothing.
 pub(crate) fn record(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     group: UserRef<'_>,
     envelope: &Envelope,
     recipients: &[Recipient],
     ttl_ms: u64,
-) -> Result<Verdict, Error> {
+) -> Handled<()> {
     if envelope.file_id.is_empty() {
-        return Ok(Verdict::Accepted(()));
+        return Ok(());
     }
     let file = file_hash(
         ctx.secret,
@@ -54,8 +53,7 @@ pub(crate) fn record(
         UserRef::new(&envelope.from),
         &envelope.file_id,
     );
-    let key = Key::FileRecipients(ctx.prefix(), file);
-    let stored: Option<FileRecipients> = ctx.txn.row(&key)?;
+    let stored = ctx.txn.get(rows::FileRecipients, file)?;
     let is_new = stored.is_none();
     let mut row = FileRecipients {
         sent_ms: ctx.client_now(),
@@ -70,9 +68,9 @@ pub(crate) fn record(
     }
     if row.incarnations.len() > RECIPIENTS_MAX {
         let reason = "the file has been sent to too many members; upload it again";
-        return Ok(Verdict::Rejected(rejection(Code::TooLarge, reason)));
+        return reject(Code::TooLarge, reason);
     }
-    ctx.txn.put_row(&key, &row);
+    ctx.txn.put(rows::FileRecipients, file, row);
     if is_new {
         let life_ms = ctx
             .limits
@@ -82,13 +80,12 @@ pub(crate) fn record(
         let job = job::Job::ExpireFileRecipients(Bytes::copy_from_slice(&file.0));
         timers::add(ctx, ctx.now().saturating_add(life_ms), job);
     }
-    Ok(Verdict::Accepted(()))
+    Ok(())
 }
 
 /// Deletes the record with this [`file_hash`].
-pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, file: &[u8]) {
+pub(crate) fn expire(ctx: &mut Context<'_>, file: &[u8]) {
     if let Ok(file) = file.try_into() {
-        let key = Key::FileRecipients(ctx.prefix(), UserHash(file));
-        ctx.txn.delete_row(&key);
+        ctx.txn.delete(rows::FileRecipients, UserHash(file));
     }
 }

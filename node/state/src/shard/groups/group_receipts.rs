@@ -1,7 +1,7 @@
 //! Tracks which members of a group have received and read each message.
 //!
 //! Each member's shard reports the messages that the member has acked
-//! ([`delivery_tracking`](crate::shard::queue::delivery_tracking)) or read
+//! ([`delivery_tracking`]) or read
 //! ([`read_marks`](crate::shard::queue::read_marks)). The sender gets a *delivered* receipt once
 //! all recipients have the message, and a *read* receipt once all have read it. A message therefore
 //! causes at most two receipts, regardless of group size. Per-member status is available on
@@ -12,24 +12,25 @@
 //! member's slot. To keep the sets small, a new member reuses a former member's slot under a
 //! different member number. In the sets of earlier messages, that slot still refers to the former
 //! member, because a member is reported only for messages after their
-//! [`MemberRow::added_at_seq`](roost_proto::storage::MemberRow).
+//! `MemberRow.added_at_seq`.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use roost_base::ids::UserRef;
+use roost_base::ids::{UserId, UserRef};
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{GroupReceipt, GroupReceipts, MemberRow, Recipient, User};
-use roost_proto::v1::{self, Receipt, Status};
+use roost_proto::storage::{GroupReceipt, GroupReceipts, Recipient};
+use roost_proto::v1::{self, Envelope, Receipt, Status};
 
-use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
+use super::group_state::{self, Group};
+use crate::rows::{self, View as _};
+use crate::shard::engine::context::Context;
+use crate::shard::engine::outbox;
 use crate::shard::engine::results::Disposition;
-use crate::shard::engine::{numbered_rows, outbox, timers};
-use crate::shard::queue::delivery_tracking::push_seq;
-use crate::shard::recovery::seq_gaps;
+use crate::shard::queue::{delivery_tracking, seq_gaps};
 use crate::storage::Error;
-use crate::storage::keys::Key;
+use crate::time::DAY_MS;
 
 /// Retention period for per-member receipts.
 pub(super) const RETENTION_MS: u64 = 30 * DAY_MS;
@@ -44,14 +45,8 @@ const PRUNE_BATCH_ROWS: usize = 4;
 /// Maximum number of messages that one read mark marks as read, counting back from its last seq.
 const READ_BACK_MAX: u64 = 1024;
 
-const SLOT_BITS: u32 = 10;
-
-/// Maximum number of members per group; each has its own slot. Further additions are rejected with
-/// `QUEUE_FULL`.
-pub const MEMBERS_MAX: usize = 1 << SLOT_BITS;
-
 /// Seqs of the messages that have reached a new status, by sender and status.
-type StatusChanges = BTreeMap<(u64, Status), Vec<v1::Range>>;
+type StatusChanges = BTreeMap<(String, Status), Vec<v1::Range>>;
 
 /// The status that a receipt reports for one member and message.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,39 +57,22 @@ enum Mark {
     Dropped,
 }
 
-/// Returns the slots not used by the given members.
-pub(crate) fn free_slots(members: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
-    let mut is_taken = [false; MEMBERS_MAX];
-    for number in members {
-        is_taken[slot_of(number)] = true;
-    }
-    (0..)
-        .zip(is_taken)
-        .filter_map(|(slot, is_taken)| (!is_taken).then_some(slot))
-}
-
-/// Returns the member number of the `count`th member added to the group, who occupies `slot`.
-pub(crate) fn member_number(count: u64, slot: u64) -> u64 {
-    count << SLOT_BITS | slot
-}
-
-/// Starts tracking receipts for a new message. The caller stores `user`, the group's row.
+/// Starts tracking receipts for a new message.
 pub(crate) fn start_tracking(
-    ctx: &mut ApplyContext<'_, '_>,
-    group: UserRef<'_>,
-    user: &mut User,
-    (sender, is_by_phone_user): (u64, bool),
+    ctx: &mut Context<'_>,
+    group: &mut Group<'_>,
+    sender: u64,
     recipients: &[Recipient],
-    relates_to: Option<&v1::Reference>,
+    envelope: &Envelope,
 ) -> Result<(), Error> {
-    let seq = user.next_seq;
+    let (seq, relates_to) = (group.row.next_seq, envelope.relates_to.as_deref());
     let mut recipient_set = Vec::new();
     for recipient in recipients {
         add(&mut recipient_set, recipient.member_number);
     }
     let receipts = GroupReceipts {
         sender,
-        is_by_phone_user,
+        is_by_phone_user: group.row.is_by_app_user && UserId::is_phone_user(&envelope.from),
         recipients: recipient_set.into(),
         relation: relates_to.map_or(0, |target| target.relation),
         target_seq: relates_to
@@ -104,54 +82,54 @@ pub(crate) fn start_tracking(
         accepted_ms: ctx.now(),
         ..GroupReceipts::default()
     };
-    let key = Key::GroupReceipts(ctx.prefix(), group, seq);
-    ctx.txn.put_new_row(&key, &receipts);
-    let due_ms = ctx.now().saturating_add(RETENTION_MS);
-    timers::schedule_group_maintenance(ctx, group, user, due_ms);
-    if seq_gaps::rank(user, seq) - seq_gaps::rank(user, user.trimmed_seq) > TRACKED_MESSAGES_MAX {
-        prune(ctx, group, user, PRUNE_BATCH_ROWS)?;
+    ctx.txn
+        .put_new(rows::GroupReceipts, (group.id, seq), receipts);
+    group.schedule_maintenance(ctx, ctx.now().saturating_add(RETENTION_MS));
+    let rank = |seq| seq_gaps::rank(&group.row.lost_seqs, seq);
+    if rank(seq) - rank(group.row.pruned_seq) > TRACKED_MESSAGES_MAX {
+        prune(ctx, group, PRUNE_BATCH_ROWS)?;
     }
     Ok(())
 }
 
 /// Deletes up to `max` of the oldest rows that have expired or exceed [`TRACKED_MESSAGES_MAX`].
-/// Returns the time at which the next row expires. The caller stores `user`.
+/// Returns the time at which the next row expires.
 pub(crate) fn prune(
-    ctx: &mut ApplyContext<'_, '_>,
-    group: UserRef<'_>,
-    user: &mut User,
+    ctx: &Context<'_>,
+    group: &mut Group<'_>,
     max: usize,
 ) -> Result<Option<u64>, Error> {
-    let prefix = ctx.prefix();
-    let now = ctx.now();
-    let seqs = user.trimmed_seq + 1..user.next_seq;
-    let oldest = load_rows(ctx, group, seqs, max + 1)?;
-    for (index, (seq, receipts)) in oldest.iter().enumerate() {
+    let (id, row) = (group.id, &mut *group.row);
+    let oldest = ctx.txn.numbered(
+        rows::GroupReceipts,
+        row.pruned_seq + 1..row.next_seq,
+        |seq| (id, seq),
+    );
+    for (index, receipts) in oldest.enumerate() {
+        let (seq, receipts) = receipts?;
         let due_ms = receipts.accepted_ms.saturating_add(RETENTION_MS);
-        let newer_count = seq_gaps::rank(user, user.next_seq) - seq_gaps::rank(user, *seq);
-        if index == max || due_ms > now && newer_count <= TRACKED_MESSAGES_MAX {
+        let rank = |seq| seq_gaps::rank(&row.lost_seqs, seq);
+        if index == max
+            || due_ms > ctx.now() && rank(row.next_seq) - rank(seq) <= TRACKED_MESSAGES_MAX
+        {
             return Ok(Some(due_ms));
         }
-        let key = Key::GroupReceipts(prefix, group, *seq);
-        ctx.txn.delete_row(&key);
-        user.trimmed_seq = *seq;
+        ctx.txn.delete(rows::GroupReceipts, (id, seq));
+        row.pruned_seq = seq;
     }
-    user.trimmed_seq = user.next_seq - 1;
+    row.pruned_seq = row.next_seq - 1;
     Ok(None)
 }
 
 /// Applies a receipt from a member's shard, and notifies senders whose messages have reached all
 /// recipients. Returns `Dropped` if the group does not exist.
 pub(crate) fn handle_receipt(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     group: UserRef<'_>,
     receipt: &GroupReceipt,
 ) -> Result<Disposition, Error> {
-    if !ctx.owns(group) {
-        return Ok(Disposition::Dropped);
-    }
-    let user = ctx.txn.user(group)?.filter(|user| user.is_group);
-    let Some(user) = user.filter(|user| user.incarnation == receipt.incarnation) else {
+    let row = ctx.txn.modify(rows::Group, group)?;
+    let Some(row) = row.filter(|row| row.incarnation == receipt.incarnation) else {
         return Ok(Disposition::Dropped);
     };
     let mut changes = StatusChanges::new();
@@ -162,26 +140,28 @@ pub(crate) fn handle_receipt(
     let dropped = receipt.dropped.iter().map(|range| (Mark::Dropped, range));
     let read = receipt.read.iter().map(|range| (Mark::Read, range));
     for (mark, range) in delivered.chain(dropped).chain(read) {
-        let end = user.next_seq.min(range.last.saturating_add(1));
+        let end = row.next_seq.min(range.last.saturating_add(1));
         let first = match mark {
             Mark::Read => {
-                let oldest_rank = seq_gaps::rank(&user, end).saturating_sub(READ_BACK_MAX);
-                range.first.max(seq_gaps::seq_at_rank(&user, oldest_rank))
+                let oldest_rank = seq_gaps::rank(&row.lost_seqs, end).saturating_sub(READ_BACK_MAX);
+                range
+                    .first
+                    .max(seq_gaps::seq_at_rank(&row.lost_seqs, oldest_rank))
             }
             Mark::Delivered | Mark::Dropped => range.first,
         };
-        let seqs = first.max(user.trimmed_seq + 1)..end;
+        let seqs = first.max(row.pruned_seq + 1)..end;
         apply_mark(ctx, group, seqs, &receipt.members, mark, &mut changes)?;
     }
-    notify_senders(ctx, group, &user, changes)?;
+    notify_senders(ctx, group, row.incarnation, changes)?;
     Ok(Disposition::Applied)
 }
 
 /// Records that the given members will not receive a message.
 pub(crate) fn drop_recipients(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     group: UserRef<'_>,
-    user: &User,
+    incarnation: u64,
     seq: u64,
     members: &[u64],
 ) -> Result<(), Error> {
@@ -194,17 +174,12 @@ pub(crate) fn drop_recipients(
         Mark::Dropped,
         &mut changes,
     )?;
-    notify_senders(ctx, group, user, changes)
+    notify_senders(ctx, group, incarnation, changes)
 }
 
 /// Returns the status of a group message.
-pub(crate) fn status(
-    ctx: &ApplyContext<'_, '_>,
-    group: UserRef<'_>,
-    seq: u64,
-) -> Result<Status, Error> {
-    let receipts: Option<GroupReceipts> =
-        ctx.txn.row(&Key::GroupReceipts(ctx.prefix(), group, seq))?;
+pub(crate) fn status(ctx: &Context<'_>, group: UserRef<'_>, seq: u64) -> Result<Status, Error> {
+    let receipts = ctx.txn.get(rows::GroupReceipts, (group, seq))?;
     Ok(receipts.as_ref().map_or(Status::Accepted, aggregate_status))
 }
 
@@ -224,14 +199,18 @@ pub fn count(members: &[u8]) -> u32 {
 
 /// Applies a mark to the given members for a range of messages.
 fn apply_mark(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     group: UserRef<'_>,
     seqs: Range<u64>,
     members: &[u64],
     mark: Mark,
     changes: &mut StatusChanges,
 ) -> Result<(), Error> {
-    for (seq, mut receipts) in load_rows(ctx, group, seqs, usize::MAX)? {
+    for row in ctx
+        .txn
+        .numbered(rows::GroupReceipts, seqs, |seq| (group, seq))
+    {
+        let (seq, mut receipts) = row?;
         let old_status = aggregate_status(&receipts);
         let mut has_changed = false;
         for member in members {
@@ -241,11 +220,13 @@ fn apply_mark(
             continue;
         }
         let status = aggregate_status(&receipts);
-        if status > old_status {
-            push_seq(changes.entry((receipts.sender, status)).or_default(), seq);
+        if status > old_status
+            && let Some(sender) = ctx.txn.get(rows::Member, (group, receipts.sender))?
+            && group_state::is_author((receipts.sender, &sender), &receipts)
+        {
+            delivery_tracking::push_seq(changes.entry((sender.user, status)).or_default(), seq);
         }
-        let key = Key::GroupReceipts(ctx.prefix(), group, seq);
-        ctx.txn.put_row(&key, &receipts);
+        ctx.txn.put(rows::GroupReceipts, (group, seq), receipts);
     }
     Ok(())
 }
@@ -276,39 +257,26 @@ fn mark_member(receipts: &mut GroupReceipts, member: u64, mark: Mark) -> bool {
 /// Enqueues receipts for the senders. If the outbox is full, the receipt is dropped; the sender's
 /// device can still query the status.
 fn notify_senders(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     group: UserRef<'_>,
-    user: &User,
+    incarnation: u64,
     changes: StatusChanges,
 ) -> Result<(), Error> {
     for ((sender, status), ranges) in changes {
-        let key = Key::Member(ctx.prefix(), group, sender);
-        let Some(sender): Option<MemberRow> = ctx.txn.row(&key)? else {
-            continue;
-        };
         let receipt = Receipt {
             ranges,
-            ..outbox::receipt(group, user, status)
+            peer: group.to_owned(),
+            status: status.into(),
+            incarnation,
+            ..Receipt::default()
         };
-        if outbox::enqueue_receipts(ctx, vec![(sender.user, Content::Receipt(receipt))])?
+        if outbox::enqueue_receipts(ctx, vec![outbox::item(&sender, Content::Receipt(receipt))])?
             .is_outbox_full()
         {
             ctx.effects.dropped_receipts += 1;
         }
     }
     Ok(())
-}
-
-fn load_rows(
-    ctx: &ApplyContext<'_, '_>,
-    group: UserRef<'_>,
-    seqs: Range<u64>,
-    max: usize,
-) -> Result<Vec<(u64, GroupReceipts)>, Error> {
-    let prefix = ctx.prefix();
-    let key = |seq| Key::GroupReceipts(prefix, group, seq);
-    let rows = numbered_rows::rows(&*ctx.txn, seqs, key);
-    rows.take(max).collect()
 }
 
 /// Computes a message's overall status. A message without recipients stays in the *accepted*
@@ -343,10 +311,6 @@ fn remove(members: &mut [u8], number: u64) {
 }
 
 fn bit_position(number: u64) -> (usize, u8) {
-    let slot = slot_of(number);
+    let slot = group_state::slot_of(number);
     (slot / 8, 1 << (slot % 8))
-}
-
-fn slot_of(number: u64) -> usize {
-    (number % MEMBERS_MAX as u64) as usize
 }

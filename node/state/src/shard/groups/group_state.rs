@@ -1,27 +1,39 @@
-//! In-memory view of a group's members and roles. [`management`](super::management) modifies a
-//! copy, compares it with the original, and then stores and announces the difference.
+//! A group's row and members. A change is made to a [`Draft`], which `changes` compares with the
+//! group, and then stores and announces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::ids::UserRef;
-use roost_proto::storage::{GroupEdit, GroupRow, JoinState, MemberRow, Outcome, Recipient, User};
-use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
+use roost_proto::storage::{
+    AccessList, GroupEdit, GroupReceipts, GroupRow, JoinState, MemberRow, Recipient, job,
+};
+use roost_proto::v1::{Code, Cursor, Envelope, GroupMember, GroupNotice, GroupRole};
 
-use super::fan_out::{self, NOT_A_MEMBER};
-use super::group_receipts;
-use crate::shard::accounts::erasure_tombstone;
-use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::rejected;
+use crate::rows::{self, RowMut, View};
+use crate::shard::engine::context::Context;
+use crate::shard::engine::rejection::{Handled, reject};
+use crate::shard::engine::timers;
+use crate::shard::queue::seq_gaps;
 use crate::storage::Error;
-use crate::storage::keys::Key;
 
-/// A group's rows, loaded for the duration of a command.
-#[derive(Clone, PartialEq)]
-pub(crate) struct GroupState {
-    pub(crate) name: String,
-    pub(crate) user: User,
+pub(crate) const NOT_A_MEMBER: &str = "there is no such group, or you are not a member";
+pub(crate) const MUTED: &str = "you are muted in this group";
+
+/// The members of a group by their numbers, which is the order in which they were added.
+pub(crate) type Members = BTreeMap<u64, MemberRow>;
+
+/// A borrowed group row, with the group's members.
+pub(crate) struct Group<'a> {
+    pub(crate) id: UserRef<'a>,
+    pub(crate) row: RowMut<'a, rows::Group>,
+    pub(crate) members: Members,
+}
+
+/// A copy of a group that a change is applied to before it is known to be allowed.
+pub(crate) struct Draft<'a> {
+    id: UserRef<'a>,
     pub(crate) row: GroupRow,
-    pub(crate) members: BTreeMap<u64, MemberRow>,
+    pub(crate) members: Members,
     numbers: BTreeMap<String, u64>,
 }
 
@@ -46,53 +58,91 @@ pub fn to_group_member(member: &MemberRow) -> GroupMember {
     }
 }
 
-impl GroupState {
-    /// Returns the group's address.
-    pub(crate) fn id(&self) -> UserRef<'_> {
-        UserRef::new(&self.name)
-    }
+/// Returns the members of a group.
+pub(crate) fn load_members(view: &impl View, group: UserRef<'_>) -> Result<Members, Error> {
+    view.numbered(rows::Member, 0..u64::MAX, |number| (group, number))
+        .collect()
+}
 
-    pub(crate) fn load(
-        ctx: &ApplyContext<'_, '_>,
-        name: UserRef<'_>,
-        user: User,
-    ) -> Result<Self, Error> {
-        let row: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.prefix(), name))?;
-        let members = fan_out::load_members(ctx, name)?;
-        let numbers = members.iter();
-        let numbers = numbers.map(|(number, member)| (member.user.clone(), *number));
-        Ok(Self {
-            name: name.to_owned(),
-            user,
-            row: row.unwrap_or_default(),
-            numbers: numbers.collect(),
-            members: members.into_iter().collect(),
-        })
-    }
+/// Returns the recipients among these members.
+pub(crate) fn recipients(
+    members: &Members,
+    is_included: impl Fn(u64, &MemberRow) -> bool,
+) -> Vec<Recipient> {
+    let members = members
+        .iter()
+        .filter(|(number, member)| is_included(**number, member));
+    let recipients = members.map(|(number, member)| Recipient {
+        user: member.user.clone(),
+        member_number: *number,
+        joined_at: member.joined_at,
+        ..Recipient::default()
+    });
+    recipients.collect()
+}
 
-    /// Creates a group without members, continuing the numbering of any erased group with the same
-    /// address.
-    pub(crate) fn new(ctx: &ApplyContext<'_, '_>, name: UserRef<'_>) -> Result<Self, Error> {
-        let user = User {
-            is_group: true,
-            ..erasure_tombstone::new_user(ctx, name)?
-        };
-        let row = GroupRow {
-            next_member: ctx.applied.skipped_seq_count + 1,
-            ..GroupRow::default()
-        };
+/// Whether a member's current owner has sent the message of these receipts.
+pub(crate) fn is_author((number, member): (u64, &MemberRow), receipts: &GroupReceipts) -> bool {
+    number == receipts.sender && receipts.accepted_ms >= member.owner_since_ms
+}
+
+/// Whether the app's backend has authority over a group.
+pub(crate) fn is_in_reach(group: UserRef<'_>, row: &GroupRow) -> bool {
+    group.is_app_group() || row.is_by_app_user
+}
+
+/// Returns the number stored with a user's ban or mute, or `None` if there is none.
+pub(crate) fn restriction(
+    ctx: &Context<'_>,
+    group: UserRef<'_>,
+    list: AccessList,
+    user: UserRef<'_>,
+) -> Result<Option<u64>, Error> {
+    if !user.is_app_user() {
+        return Ok(None);
+    }
+    Ok(ctx
+        .txn
+        .get(rows::Access, (group, list, user))?
+        .map(|row| row.number))
+}
+
+pub(crate) fn is_muted(
+    ctx: &Context<'_>,
+    group: UserRef<'_>,
+    user: UserRef<'_>,
+) -> Result<bool, Error> {
+    let ends_ms = restriction(ctx, group, AccessList::Mutes, user)?;
+    Ok(ends_ms.is_some_and(|ends_ms| ctx.client_now() < ends_ms))
+}
+
+impl<'a> Group<'a> {
+    /// Borrows a group. One that does not exist has the default row.
+    pub(crate) fn borrow(ctx: &Context<'a>, id: UserRef<'a>) -> Result<Self, Error> {
+        let row = ctx.txn.modify_or_default(rows::Group, id)?;
         Ok(Self {
-            name: name.to_owned(),
-            user,
+            id,
             row,
-            members: BTreeMap::new(),
-            numbers: BTreeMap::new(),
+            members: load_members(ctx.txn, id)?,
         })
     }
 
-    /// Whether the group has rows. Without members, an app group keeps its settings and bans, and
-    /// so does a group that a moderator may still need.
-    pub(crate) fn exists(&self) -> bool {
+    pub(crate) fn draft(&self) -> Draft<'a> {
+        let numbers = self
+            .members
+            .iter()
+            .map(|(number, it)| (it.user.clone(), *number));
+        Draft {
+            id: self.id,
+            row: self.row.clone(),
+            members: self.members.clone(),
+            numbers: numbers.collect(),
+        }
+    }
+
+    /// Whether the group needs its rows. Without members, an app group keeps its settings and bans,
+    /// and so does a group that a moderator may still need.
+    pub(crate) fn is_needed(&self) -> bool {
         !self.is_closed() || self.row.former_member_count > 0
     }
 
@@ -101,53 +151,60 @@ impl GroupState {
         self.members.is_empty() && self.row.service.is_empty()
     }
 
-    pub(crate) fn put_user(&self, ctx: &mut ApplyContext<'_, '_>) {
-        if self.exists() {
-            ctx.txn.put_user(self.id(), self.user.clone());
+    /// Returns a user's member number and row.
+    pub(crate) fn member(&self, user: UserRef<'_>) -> Option<(u64, &MemberRow)> {
+        let mut members = self
+            .members
+            .iter()
+            .map(|(number, member)| (*number, member));
+        members.find(|(_, member)| user == member.user)
+    }
+
+    fn role(&self, user: UserRef<'_>) -> Option<GroupRole> {
+        self.member(user).map(|(_, member)| member.role())
+    }
+
+    /// Returns the ref of the next message.
+    pub(crate) fn next_ref(&self) -> Cursor {
+        Cursor {
+            incarnation: self.row.incarnation,
+            seq: self.row.next_seq,
         }
     }
 
-    pub(crate) fn recipients(&self, is_included: impl Fn(u64) -> bool) -> Vec<Recipient> {
-        let members = self.members.iter();
-        let members = members.filter(|(number, _)| is_included(**number));
-        let recipients = members.map(|(number, member)| Recipient {
-            user: member.user.clone(),
-            member_number: *number,
-            joined_at: member.joined_at,
-            left_ms: 0,
-        });
-        recipients.collect()
+    /// Whether a recovery or restore has lost the message with this ref.
+    pub(crate) fn has_lost(&self, message_ref: Cursor) -> bool {
+        seq_gaps::is_lost(&self.row.lost_seqs, self.next_ref(), message_ref)
     }
 
-    pub(crate) fn role(&self, user: UserRef<'_>) -> Option<GroupRole> {
-        let number = self.numbers.get(user.as_str())?;
-        self.members.get(number).map(MemberRow::role)
+    /// Assigns the next seq to a message or notice.
+    pub(crate) fn assign_seq(&mut self, envelope: Envelope) -> Envelope {
+        let message_ref = Some(self.next_ref());
+        self.row.next_seq += 1;
+        Envelope {
+            group: self.id.to_owned(),
+            message_ref,
+            ..envelope
+        }
     }
 
-    /// Returns the member's row, if the member number still belongs to the same user.
-    pub(crate) fn member_mut(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
-        let row = self.members.get_mut(&member.member_number)?;
-        (row.user == member.user).then_some(row)
+    /// Schedules maintenance at `due_ms`, unless it is already scheduled earlier.
+    pub(crate) fn schedule_maintenance(&mut self, ctx: &mut Context<'_>, due_ms: u64) {
+        let work = || job::Job::MaintainGroup(self.id.to_owned());
+        timers::add_earliest(ctx, &mut self.row.job, due_ms, work);
     }
 
     /// Checks that `actor` is allowed to make the edit. Owners may change anything. Administrators
     /// may change anything, except that they cannot change roles or remove owners. Other members
     /// may only leave, as may all members of an app group.
-    pub(crate) fn check_permission(
-        &self,
-        actor: UserRef<'_>,
-        edit: &GroupEdit,
-    ) -> Result<(), Outcome> {
+    pub(crate) fn check_permission(&self, actor: UserRef<'_>, edit: &GroupEdit) -> Handled<()> {
         let Some(role) = self.role(actor) else {
-            return Err(rejected(Code::NotFound, NOT_A_MEMBER));
+            return reject(Code::NotFound, NOT_A_MEMBER);
         };
         let is_owner = |user: &String| self.role(UserRef::new(user)) == Some(GroupRole::Owner);
         let is_allowed = match role {
-            _ if self.id().is_app_group() && !edit.only_removes(actor.as_str()) => {
-                return Err(rejected(
-                    Code::Forbidden,
-                    "only the app can change this group",
-                ));
+            _ if self.id.is_app_group() && !edit.only_removes(actor.as_str()) => {
+                return reject(Code::Forbidden, "only the app can change this group");
             }
             GroupRole::Owner => true,
             GroupRole::Admin => edit.roles.is_empty() && !edit.remove.iter().any(is_owner),
@@ -156,11 +213,23 @@ impl GroupState {
         if is_allowed || edit.only_removes(actor.as_str()) {
             Ok(())
         } else {
-            Err(rejected(
+            reject(
                 Code::Forbidden,
                 "requires an administrator of the group, or an owner to change roles",
-            ))
+            )
         }
+    }
+}
+
+impl Draft<'_> {
+    pub(crate) fn differs_from(&self, group: &Group<'_>) -> bool {
+        self.row != *group.row || self.members != group.members
+    }
+
+    /// Returns the member's row, if the member number still belongs to the same user.
+    pub(crate) fn member_mut(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
+        let row = self.members.get_mut(&member.member_number)?;
+        (row.user == member.user).then_some(row)
     }
 
     /// Applies an edit. Returns false if the group would have too many members.
@@ -195,7 +264,7 @@ impl GroupState {
     /// Adds users in the invited state. Returns false if the group would have too many members.
     pub(crate) fn add(&mut self, users: &[UserRef<'_>], actor: UserRef<'_>) -> bool {
         let member_numbers: Vec<u64> = self.members.keys().copied().collect();
-        let mut slots = group_receipts::free_slots(member_numbers.into_iter());
+        let mut slots = free_slots(member_numbers.into_iter());
         for &user in users {
             if !is_individual(user) || self.numbers.contains_key(user.as_str()) {
                 continue;
@@ -203,15 +272,16 @@ impl GroupState {
             let Some(slot) = slots.next() else {
                 return false;
             };
-            let number = group_receipts::member_number(self.row.next_member, slot);
+            let number = member_number(self.row.next_member, slot);
             self.row.next_member += 1;
             let member = MemberRow {
                 user: user.to_owned(),
                 role: GroupRole::Member.into(),
                 join_state: JoinState::Pending.into(),
                 inviter: actor.to_owned(),
-                added_at_seq: self.user.next_seq,
+                added_at_seq: self.row.next_seq,
                 joined_at: None,
+                owner_since_ms: 0,
             };
             self.members.insert(number, member);
             self.numbers.insert(user.to_owned(), number);
@@ -249,7 +319,7 @@ impl GroupState {
     /// groups have no owner, because they are managed by service accounts.
     pub(crate) fn ensure_owner(&mut self) {
         let mut members = self.members.values();
-        if self.id().is_app_group() || members.any(|member| member.role() == GroupRole::Owner) {
+        if self.id.is_app_group() || members.any(|member| member.role() == GroupRole::Owner) {
             return;
         }
         let rank =
@@ -261,7 +331,11 @@ impl GroupState {
 
     /// Returns the notice that members receive for a change, or `None` if there is nothing to
     /// announce. Changes that affect users whose join has not been announced are omitted.
-    pub(crate) fn notice_since(&self, before: &Self, notice: GroupNotice) -> Option<GroupNotice> {
+    pub(crate) fn notice_since(
+        &self,
+        before: &Group<'_>,
+        notice: GroupNotice,
+    ) -> Option<GroupNotice> {
         let is_announced = |member: &&MemberRow| member.join_state() == JoinState::Done;
         let departed = before.members.iter();
         let departed = departed.filter(|(number, _)| !self.members.contains_key(number));
@@ -285,4 +359,31 @@ impl GroupState {
             || self.row.only_admins_post != before.row.only_admins_post;
         has_changes.then_some(notice)
     }
+}
+
+const SLOT_BITS: u32 = 10;
+
+/// Maximum number of members per group; each has its own slot. Further additions are rejected with
+/// `QUEUE_FULL`.
+pub const MEMBERS_MAX: usize = 1 << SLOT_BITS;
+
+/// Returns the slots not used by the given members.
+fn free_slots(members: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
+    let mut is_taken = [false; MEMBERS_MAX];
+    for number in members {
+        is_taken[slot_of(number)] = true;
+    }
+    (0..)
+        .zip(is_taken)
+        .filter_map(|(slot, is_taken)| (!is_taken).then_some(slot))
+}
+
+/// Returns the member number of the `count`th member added to the group, who occupies `slot`.
+fn member_number(count: u64, slot: u64) -> u64 {
+    count << SLOT_BITS | slot
+}
+
+/// Returns a member's position in the sets of `GroupReceipts`.
+pub(crate) fn slot_of(number: u64) -> usize {
+    (number % MEMBERS_MAX as u64) as usize
 }

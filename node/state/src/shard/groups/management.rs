@@ -1,9 +1,8 @@
 //! Group management: names, members and permissions.
 //!
-//! A group has its own address and a user row, but no devices or entries.
-//!
+
 //! Added users start out as invited, because each user's own shard decides whether they join
-//! ([`memberships`](super::user_group_list)). New members are announced to the rest of the group
+//! (`accounts::memberships`). New members are announced to the rest of the group
 //! once all shards have responded, or after [`ANNOUNCE_DELAY_MS`]. Users who do not join are never
 //! announced. The cost of a change therefore depends on the number of members, not on who they are.
 
@@ -13,22 +12,22 @@ use roost_proto::storage::change_group::Action;
 use roost_proto::storage::moderation::Action as ModerationAction;
 use roost_proto::storage::{
     AccessList, ChangeGroup, GroupEdit, GroupResponse, JoinState, MemberRow, Membership,
-    Moderation, Outcome, Recipient, Restriction,
+    Moderation, Recipient,
 };
 use roost_proto::v1::{Code, Cursor, GroupNotice};
 
 use super::changes::{self, Cause, NOTICE_TTL_MS};
-use super::fan_out::{self, NOT_A_MEMBER};
-use super::group_receipts::MEMBERS_MAX;
-use super::group_state::{GroupState, is_individual, is_removal_only};
+use super::group_state::{
+    self, Draft, Group, MEMBERS_MAX, MUTED, NOT_A_MEMBER, is_individual, is_removal_only,
+};
 use super::{former_members, group_receipts, moderation};
+use crate::rows::{self, View as _};
 use crate::shard::accounts::erasure_tombstone;
-use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::{done, rejected};
-use crate::shard::engine::results::{Admission, Disposition, Update};
-use crate::shard::engine::{outbox, timers};
+use crate::shard::engine::context::Context;
+use crate::shard::engine::outbox;
+use crate::shard::engine::rejection::{Handled, catch, done, reject};
+use crate::shard::engine::results::{Disposition, Update};
 use crate::storage::Error;
-use crate::storage::keys::Key;
 
 /// Maximum number of users in one group change.
 pub const NAMES_MAX: usize = MEMBERS_MAX;
@@ -46,40 +45,38 @@ const PRUNE_STEP_ROWS: usize = 256;
 const PRUNE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 
 /// Creates or changes a group, and notifies its members.
-pub(crate) fn change(
-    ctx: &mut ApplyContext<'_, '_>,
-    change: &ChangeGroup,
-) -> Result<Outcome, Error> {
+pub(crate) fn change(ctx: &mut Context<'_>, change: &ChangeGroup) -> Handled {
     let user_id = UserRef::new(&change.group);
     let actor = UserRef::new(&change.requester);
     let action = change.action.as_ref();
     let Some(action) = action.filter(|_| user_id.is_group() && is_individual(actor)) else {
-        return Ok(rejected(Code::Invalid, "invalid group change"));
+        return reject(Code::Invalid, "invalid group change");
     };
     if let Some(reason) = validation_error(user_id, action) {
-        return Ok(rejected(Code::Invalid, reason));
+        return reject(Code::Invalid, reason);
     }
     if ctx.limits.restricts_app_users && moderation::evades_restriction(actor, action) {
-        return Ok(rejected(
-            Code::Forbidden,
-            "only the app can put its users in groups",
-        ));
+        return reject(Code::Forbidden, "only the app can put its users in groups");
     }
-    let before = match (ctx.txn.user(user_id)?, action) {
+    let mut group = Group::borrow(ctx, user_id)?;
+    let mut draft = group.draft();
+    let creates = match action {
         // The command was already applied.
-        (Some(_), Action::Create(_)) => return Ok(done()),
-        (Some(user), _) => GroupState::load(ctx, user_id, user)?,
-        (None, Action::Create(_)) => GroupState::new(ctx, user_id)?,
-        (None, Action::EditAsService(edit))
-            if user_id.is_app_group() && moderation::creates_group(edit) =>
-        {
-            GroupState::new(ctx, user_id)?
-        }
-        (None, _) => return missing_group(ctx, user_id, action),
+        Action::Create(_) if group.row.existed() => return Ok(done()),
+        Action::Create(_) => true,
+        Action::EditAsService(edit) => user_id.is_app_group() && moderation::creates_group(edit),
+        Action::Edit(_) | Action::Invite(_) | Action::Join(_) | Action::Moderate(_) => false,
     };
+    if !group.row.existed() {
+        if !creates {
+            return missing_group(ctx, user_id, action);
+        }
+        draft.row.incarnation = erasure_tombstone::successor(ctx, user_id)?.incarnation;
+        (draft.row.next_seq, draft.row.next_member) = (1, ctx.applied.skipped_seq_count + 1);
+    }
     let is_by_service = matches!(action, Action::EditAsService(_) | Action::Moderate(_));
-    if is_by_service && !moderation::is_in_reach(user_id, &before.row) {
-        return Ok(rejected(Code::NotFound, NO_SUCH_GROUP));
+    if is_by_service && !group_state::is_in_reach(user_id, &group.row) {
+        return reject(Code::NotFound, NO_SUCH_GROUP);
     }
     let is_administration = match action {
         Action::Edit(edit) => !edit.only_removes(actor.as_str()),
@@ -88,52 +85,47 @@ pub(crate) fn change(
             false
         }
     };
-    if is_administration && fan_out::is_muted(ctx, user_id, actor)? {
-        return Ok(rejected(Code::Forbidden, fan_out::MUTED));
+    if is_administration && group_state::is_muted(ctx, user_id, actor)? {
+        return reject(Code::Forbidden, MUTED);
     }
-    let mut after = before.clone();
-    let empty_edit = GroupEdit::default();
-    match action {
+    let edit = match action {
         Action::Create(edit) => {
-            after.row.is_by_app_user = actor.is_app_user();
-            after.add(&[actor], actor);
-            after.init_owner();
-            apply(ctx, &before, after, actor, edit)
+            draft.row.is_by_app_user = actor.is_app_user();
+            draft.add(&[actor], actor);
+            draft.init_owner();
+            edit.clone()
         }
         Action::EditAsService(edit) => {
-            if !before.exists() {
-                after.row.service.clone_from(&change.requester);
+            if !group.row.existed() {
+                draft.row.service.clone_from(&change.requester);
             }
-            let edit = moderation::without_banned(ctx, user_id, edit)?;
-            apply(ctx, &before, after, actor, &edit)
+            moderation::without_banned(ctx, user_id, edit)?
         }
-        Action::Moderate(request) => moderate(ctx, &before, actor, request.action.as_ref()),
-        Action::Edit(edit) => match before.check_permission(actor, edit) {
-            Ok(()) => {
-                let edit = moderation::without_banned(ctx, user_id, edit)?;
-                apply(ctx, &before, after, actor, &edit)
-            }
-            Err(rejection) => Ok(rejection),
-        },
+        Action::Moderate(request) => {
+            return moderate(ctx, group, draft, actor, request.action.as_ref());
+        }
+        Action::Edit(edit) => {
+            group.check_permission(actor, edit)?;
+            moderation::without_banned(ctx, user_id, edit)?
+        }
         // Members are not notified of a new invite code.
-        Action::Invite(hash) => Ok(before
-            .check_permission(actor, &empty_edit)
-            .err()
-            .unwrap_or_else(|| {
-                after.row.invite_hash.clone_from(hash);
-                ctx.txn
-                    .put_row(&Key::Group(ctx.prefix(), user_id), &after.row);
-                done()
-            })),
-        Action::Join(hash) if hash.is_empty() || *hash != before.row.invite_hash => {
-            Ok(rejected(Code::NotFound, "this invitation is not valid"))
+        Action::Invite(hash) => {
+            group.check_permission(actor, &GroupEdit::default())?;
+            group.row.invite_hash.clone_from(hash);
+            return Ok(done());
+        }
+        Action::Join(hash) if hash.is_empty() || *hash != group.row.invite_hash => {
+            return reject(Code::NotFound, "this invitation is not valid");
         }
         Action::Join(_) if moderation::is_banned(ctx, user_id, actor)? => {
-            Ok(rejected(Code::Forbidden, "you are banned from this group"))
+            return reject(Code::Forbidden, "you are banned from this group");
         }
-        Action::Join(_) if !after.add(&[actor], actor) => Ok(rejected(Code::QueueFull, GROUP_FULL)),
-        Action::Join(_) => apply(ctx, &before, after, actor, &empty_edit),
-    }
+        Action::Join(_) if !draft.add(&[actor], actor) => {
+            return reject(Code::QueueFull, GROUP_FULL);
+        }
+        Action::Join(_) => GroupEdit::default(),
+    };
+    apply(ctx, group, draft, actor, &edit)
 }
 
 /// Validates an action without reading any rows. Returns the reason if it is invalid.
@@ -172,59 +164,71 @@ fn validation_error(group: UserRef<'_>, action: &Action) -> Option<&'static str>
 
 /// Applies a service account's moderation action.
 fn moderate(
-    ctx: &mut ApplyContext<'_, '_>,
-    before: &GroupState,
+    ctx: &mut Context<'_>,
+    mut group: Group<'_>,
+    mut draft: Draft<'_>,
     service: UserRef<'_>,
     action: Option<&ModerationAction>,
-) -> Result<Outcome, Error> {
-    let mut after = before.clone();
+) -> Handled {
+    let notice = GroupNotice {
+        by: service.to_owned(),
+        ..GroupNotice::default()
+    };
     let remove = match action {
-        None => return Ok(rejected(Code::Invalid, "invalid group change")),
+        None => return reject(Code::Invalid, "invalid group change"),
         Some(ModerationAction::DeleteMessage(seq)) => {
-            return moderation::delete_message(ctx, after, service, *seq);
+            return moderation::delete_message(ctx, group, service, *seq);
         }
         Some(ModerationAction::Restrict(restriction)) => {
             let list = restriction.list();
             let user = &restriction.user;
             if !matches!(list, AccessList::Bans | AccessList::Mutes) || !UserId::is_app_user(user) {
                 let reason = "only app users can be banned or muted";
-                return Ok(rejected(Code::Invalid, reason));
+                return reject(Code::Invalid, reason);
             }
-            if moderation::restrict(ctx, before.id(), restriction)? == Update::Applied
+            if moderation::restrict(ctx, group.id, restriction)? == Update::Applied
                 && list == AccessList::Mutes
             {
-                announce_mute(ctx, &mut after, service, restriction)?;
+                let member = group_state::recipients(&group.members, |_, it| it.user == *user);
+                if !member.is_empty() {
+                    let ends_ms = if restriction.is_listed {
+                        restriction.mute_ends_ms
+                    } else {
+                        0
+                    };
+                    let notice = GroupNotice {
+                        mute_ends_ms: Some(ends_ms),
+                        ..notice
+                    };
+                    changes::announce(ctx, &mut group, &member, notice)?;
+                }
                 return Ok(done());
             }
             let is_banned = restriction.is_listed && list == AccessList::Bans;
             is_banned.then(|| user.clone()).into_iter().collect()
         }
         Some(ModerationAction::DeleteGroup(_)) => {
-            after.row.service.clear();
-            after.row.invite_hash.clear();
-            let users = before.members.values().map(|member| member.user.clone());
+            draft.row.service.clear();
+            draft.row.invite_hash.clear();
+            let users = group.members.values().map(|member| member.user.clone());
             let edit = GroupEdit {
                 remove: users.filter(|user| !UserId::is_phone_user(user)).collect(),
                 ..GroupEdit::default()
             };
-            after.apply(service, &edit);
-            if after.members.is_empty() {
-                after.row.former_member_count = 0;
+            draft.apply(service, &edit);
+            if draft.members.is_empty() {
+                draft.row.former_member_count = 0;
             }
-            if after != *before {
-                let notice = GroupNotice {
-                    by: service.to_owned(),
-                    ..GroupNotice::default()
-                };
-                changes::store(ctx, before, &mut after, notice, Cause::Deletion)?;
+            if draft.differs_from(&group) {
+                changes::store(ctx, group, draft, notice, Cause::Deletion)?;
             }
             return Ok(done());
         }
     };
     apply(
         ctx,
-        before,
-        after,
+        group,
+        draft,
         service,
         &GroupEdit {
             remove,
@@ -233,88 +237,60 @@ fn moderate(
     )
 }
 
-/// Tells a member that their mute has changed.
-fn announce_mute(
-    ctx: &mut ApplyContext<'_, '_>,
-    group: &mut GroupState,
-    service: UserRef<'_>,
-    mute: &Restriction,
-) -> Result<(), Error> {
-    let recipients = group.recipients(|number| group.members[&number].user == mute.user);
-    if recipients.is_empty() {
-        return Ok(());
-    }
-    let notice = GroupNotice {
-        group: group.name.clone(),
-        name: group.row.name.clone(),
-        only_admins_post: group.row.only_admins_post,
-        by: service.to_owned(),
-        mute_ends_ms: Some(if mute.is_listed { mute.mute_ends_ms } else { 0 }),
-        ..GroupNotice::default()
-    };
-    let envelope = changes::next_notice(ctx, group, notice);
-    let missed_members = fan_out::send(ctx, &recipients, &envelope, NOTICE_TTL_MS)?;
-    ctx.effects.dropped_copies += missed_members.len() as u64;
-    group.put_user(ctx);
-    Ok(())
-}
-
 /// Returns the outcome of an action on a group that does not exist.
-fn missing_group(
-    ctx: &ApplyContext<'_, '_>,
-    group: UserRef<'_>,
-    action: &Action,
-) -> Result<Outcome, Error> {
-    Ok(match action {
+fn missing_group(ctx: &Context<'_>, group: UserRef<'_>, action: &Action) -> Handled {
+    match action {
         Action::Moderate(Moderation {
             action: Some(ModerationAction::DeleteGroup(_)),
-        }) if erasure_tombstone::was_erased(ctx, group)? => done(),
-        Action::Moderate(_) | Action::EditAsService(_) => rejected(Code::NotFound, NO_SUCH_GROUP),
-        Action::Create(_) | Action::Edit(_) | Action::Invite(_) | Action::Join(_) => {
-            rejected(Code::NotFound, NOT_A_MEMBER)
+        }) if ctx
+            .txn
+            .get(rows::FormerAccount, ctx.user_hash(group))?
+            .is_some() =>
+        {
+            Ok(done())
         }
-    })
+        Action::Moderate(_) | Action::EditAsService(_) => reject(Code::NotFound, NO_SUCH_GROUP),
+        Action::Create(_) | Action::Edit(_) | Action::Invite(_) | Action::Join(_) => {
+            reject(Code::NotFound, NOT_A_MEMBER)
+        }
+    }
 }
 
-/// Applies an edit to `after`, then stores and announces the differences from `before`.
+/// Applies an edit to a draft, then stores and announces its differences from the group.
 fn apply(
-    ctx: &mut ApplyContext<'_, '_>,
-    before: &GroupState,
-    mut after: GroupState,
+    ctx: &mut Context<'_>,
+    group: Group<'_>,
+    mut draft: Draft<'_>,
     actor: UserRef<'_>,
     edit: &GroupEdit,
-) -> Result<Outcome, Error> {
-    if !after.apply(actor, edit) {
-        return Ok(rejected(Code::QueueFull, GROUP_FULL));
+) -> Handled {
+    if !draft.apply(actor, edit) {
+        return reject(Code::QueueFull, GROUP_FULL);
     }
-    let profile_key = Key::Profile(ctx.prefix(), before.id());
     let profile = edit.avatar.as_ref().map(|avatar| Profile {
         avatar: avatar.avatar.clone(),
         avatar_type: avatar.avatar_type.clone(),
         ..Profile::default()
     });
     // A retried command must not send a second notice.
-    let has_new_avatar = profile.is_some() && ctx.txn.row(&profile_key)? != profile;
-    if after != *before || has_new_avatar {
-        let is_removal = !edit.remove.is_empty() && is_removal_only(edit);
-        let cause = if is_removal {
-            Cause::Removal
-        } else {
-            Cause::Request
-        };
-        let notice = GroupNotice {
-            by: actor.to_owned(),
-            has_new_avatar,
-            ..GroupNotice::default()
-        };
-        if changes::store(ctx, before, &mut after, notice, cause)?.is_outbox_full() {
-            return Ok(outbox::overloaded());
-        }
+    let has_new_avatar = profile.is_some() && ctx.txn.get(rows::Profile, group.id)? != profile;
+    if !draft.differs_from(&group) && !has_new_avatar {
+        return Ok(done());
     }
-    if let Some(profile) = profile
-        && !after.is_closed()
-    {
-        ctx.txn.put_row(&profile_key, &profile);
+    let is_removal = !edit.remove.is_empty() && is_removal_only(edit);
+    let cause = if is_removal {
+        Cause::Removal
+    } else {
+        Cause::Request
+    };
+    let notice = GroupNotice {
+        by: actor.to_owned(),
+        has_new_avatar,
+        ..GroupNotice::default()
+    };
+    let group = changes::store(ctx, group, draft, notice, cause)?;
+    if let Some((group, profile)) = group.filter(|it| !it.is_closed()).zip(profile) {
+        ctx.txn.put(rows::Profile, group.id, profile);
     }
     Ok(done())
 }
@@ -322,77 +298,70 @@ fn apply(
 /// Handles a shard's report of which users have joined the group and which are not members. Returns
 /// `Dropped` if the group does not exist.
 pub(crate) fn handle_response(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
+    ctx: &mut Context<'_>,
+    id: UserRef<'_>,
     response: &GroupResponse,
 ) -> Result<Disposition, Error> {
-    if !ctx.owns(user_id) {
+    let group = Group::borrow(ctx, id)?;
+    if !group.row.existed() || group.row.incarnation != response.incarnation {
+        remove_unlisted(ctx, id, response.incarnation, &response.joined)?;
         return Ok(Disposition::Dropped);
     }
-    let user = ctx.txn.user(user_id)?.filter(|user| user.is_group);
-    let Some(user) = user.filter(|user| user.incarnation == response.incarnation) else {
-        remove_unlisted(ctx, user_id, response.incarnation, &response.joined)?;
-        return Ok(Disposition::Dropped);
-    };
     let absent: Vec<u64> = response
         .non_members
         .iter()
         .map(|member| member.member_number)
         .collect();
-    group_receipts::drop_recipients(ctx, user_id, &user, response.message_ref, &absent)?;
-    let before = GroupState::load(ctx, user_id, user)?;
-    let mut after = before.clone();
+    group_receipts::drop_recipients(ctx, id, response.incarnation, response.message_ref, &absent)?;
+    let mut draft = group.draft();
     let mut unlisted = Vec::new();
     for member in &response.joined {
-        let Some(row) = after.member_mut(member) else {
+        let Some(row) = draft.member_mut(member) else {
             unlisted.push(member.clone());
             continue;
         };
         row.joined_at = member.joined_at;
+        // After a clock fault, the member's time may be in the future.
+        row.owner_since_ms = member.owner_since_ms.min(ctx.now());
         if row.join_state() == JoinState::Pending {
             row.set_join_state(JoinState::Unannounced);
         }
-        after.row.has_had_phone_users |=
-            after.row.is_by_app_user && UserId::is_phone_user(&member.user);
+        draft.row.has_had_phone_users |=
+            draft.row.is_by_app_user && UserId::is_phone_user(&member.user);
     }
-    remove_unlisted(ctx, user_id, response.incarnation, &unlisted)?;
+    remove_unlisted(ctx, id, response.incarnation, &unlisted)?;
     let mut notice = GroupNotice::default();
     for member in &response.non_members {
-        if after.member_mut(member).is_some() {
+        if draft.member_mut(member).is_some() {
             notice.by.clone_from(&member.user);
-            after.remove(UserRef::new(&member.user));
+            draft.remove(UserRef::new(&member.user));
         }
     }
-    after.ensure_owner();
-    if after != before
-        && changes::store(ctx, &before, &mut after, notice, Cause::Response)? == Admission::Admitted
+    draft.ensure_owner();
+    if draft.differs_from(&group)
+        && let Ok(Some(mut group)) =
+            catch(changes::store(ctx, group, draft, notice, Cause::Response))?
     {
         let is_pending = |row: &MemberRow| row.join_state() == JoinState::Pending;
-        if after.members.values().any(is_pending) {
-            let due_ms = ctx.now().saturating_add(ANNOUNCE_DELAY_MS);
-            timers::schedule_group_maintenance(ctx, user_id, &mut after.user, due_ms);
+        if group.members.values().any(is_pending) {
+            group.schedule_maintenance(ctx, ctx.now().saturating_add(ANNOUNCE_DELAY_MS));
         } else {
-            changes::announce_joins(ctx, &mut after)?
+            changes::announce_joins(ctx, &mut group)?;
         }
-        after.put_user(ctx);
     }
     Ok(Disposition::Applied)
 }
 
 /// Requests confirmation of the given members' memberships from their shards.
 pub(crate) fn check_members(
-    ctx: &mut ApplyContext<'_, '_>,
-    group: &GroupState,
+    ctx: &mut Context<'_>,
+    group: &Group<'_>,
     members: &[Recipient],
 ) -> Result<(), Error> {
-    let notice = GroupNotice {
-        group: group.name.clone(),
-        name: group.row.name.clone(),
-        ..GroupNotice::default()
-    };
+    let notice = changes::describe(group.id, &group.row, GroupNotice::default());
     let message_ref = Cursor {
-        incarnation: group.user.incarnation,
-        seq: group.user.next_seq - 1,
+        seq: group.row.next_seq - 1,
+        ..group.next_ref()
     };
     let envelope = changes::notice_envelope(ctx, message_ref, notice);
     outbox::enqueue_group_message(ctx, members, &envelope, NOTICE_TTL_MS, Membership::Check)
@@ -402,7 +371,7 @@ pub(crate) fn check_members(
 /// list. Usually the user has just been removed from the group, and this is a no-op. After a
 /// recovery, the mismatch means that the group or the removal was lost.
 fn remove_unlisted(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     group: UserRef<'_>,
     incarnation: u64,
     members: &[Recipient],
@@ -435,24 +404,16 @@ fn remove_unlisted(
 
 /// Announces new members and deletes old receipt rows. Runs as the group's maintenance job; the
 /// job's row has already been deleted.
-pub(crate) fn run_maintenance(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-) -> Result<(), Error> {
-    let Some(mut user) = ctx.txn.user(user_id)?.filter(|user| user.is_group) else {
+pub(crate) fn run_maintenance(ctx: &mut Context<'_>, id: UserRef<'_>) -> Result<(), Error> {
+    let mut group = Group::borrow(ctx, id)?;
+    if !group.row.existed() {
         return Ok(());
-    };
-    user.group_job = None;
-    let receipts_due_ms = group_receipts::prune(ctx, user_id, &mut user, PRUNE_STEP_ROWS)?;
-    let mut group = GroupState::load(ctx, user_id, user)?;
-    let former_count = group.row.former_member_count;
+    }
+    group.row.job = None;
+    let receipts_due_ms = group_receipts::prune(ctx, &mut group, PRUNE_STEP_ROWS)?;
     let formers_due_ms = former_members::prune(ctx, &mut group)?;
-    if group.row.former_member_count != former_count {
-        if !group.exists() {
-            return changes::erase(ctx, &mut group);
-        }
-        ctx.txn
-            .put_row(&Key::Group(ctx.prefix(), user_id), &group.row);
+    if !group.is_needed() {
+        return changes::erase(ctx, group);
     }
     if let Some(due_ms) = receipts_due_ms.into_iter().chain(formers_due_ms).min() {
         let due_ms = if due_ms <= ctx.now() {
@@ -460,9 +421,7 @@ pub(crate) fn run_maintenance(
         } else {
             due_ms.max(ctx.now().saturating_add(PRUNE_INTERVAL_MS))
         };
-        timers::schedule_group_maintenance(ctx, user_id, &mut group.user, due_ms);
+        group.schedule_maintenance(ctx, due_ms);
     }
-    changes::announce_joins(ctx, &mut group)?;
-    group.put_user(ctx);
-    Ok(())
+    changes::announce_joins(ctx, &mut group)
 }

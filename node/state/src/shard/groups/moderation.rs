@@ -9,21 +9,18 @@
 
 use roost_base::ids::{UserId, UserRef};
 use roost_proto::storage::change_group::Action;
-use roost_proto::storage::{
-    AccessList, GroupEdit, GroupReceipts, GroupRow, Membership, Number, Outcome, Restriction,
-};
+use roost_proto::storage::{AccessList, GroupEdit, Membership, Number, Restriction};
 use roost_proto::v1::{Code, Cursor, Envelope, Kind, Reference, Relation};
 
-use super::group_state::GroupState;
-use super::{fan_out, former_members};
-use crate::shard::engine::apply_context::ApplyContext;
+use super::former_members;
+use super::group_state::{self, Group};
+use crate::rows::{self, View as _};
+use crate::shard::delivery::notices;
+use crate::shard::engine::context::Context;
 use crate::shard::engine::outbox;
-use crate::shard::engine::rejection::{done, rejected};
+use crate::shard::engine::rejection::{Handled, done, reject};
 use crate::shard::engine::results::Update;
-use crate::shard::queue::notices;
-use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
-use crate::storage::keys::Key;
 
 /// The end of a mute without a duration: the largest integer that JavaScript represents exactly.
 pub const MUTED_INDEFINITELY: u64 = (1 << 53) - 1;
@@ -31,11 +28,6 @@ pub const MUTED_INDEFINITELY: u64 = (1 << 53) - 1;
 /// Time for which a repeated deletion counts as a retry. A later one is sent again, because a
 /// member's queue may have had no room for the first.
 const RETRY_WINDOW_MS: u64 = 10_000;
-
-/// Whether the app's backend has authority over a group.
-pub(crate) fn is_in_reach(group: UserRef<'_>, row: &GroupRow) -> bool {
-    group.is_app_group() || row.is_by_app_user
-}
 
 /// Whether a service account's edit is meant to create a missing group. A late attempt to change a
 /// deleted group must not bring it back.
@@ -71,16 +63,16 @@ pub(crate) fn may_join_app_group(user: UserRef<'_>) -> bool {
 }
 
 pub(crate) fn is_banned(
-    ctx: &ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     group: UserRef<'_>,
     user: UserRef<'_>,
 ) -> Result<bool, Error> {
-    Ok(fan_out::restriction(ctx, group, AccessList::Bans, user)?.is_some())
+    Ok(group_state::restriction(ctx, group, AccessList::Bans, user)?.is_some())
 }
 
 /// Returns an edit without the users who are banned from the group.
 pub(crate) fn without_banned(
-    ctx: &ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     group: UserRef<'_>,
     edit: &GroupEdit,
 ) -> Result<GroupEdit, Error> {
@@ -98,20 +90,20 @@ pub(crate) fn without_banned(
 
 /// Stores or lifts a ban or mute. Returns `Skipped` if that would change nothing.
 pub(crate) fn restrict(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     group: UserRef<'_>,
     restriction: &Restriction,
 ) -> Result<Update, Error> {
     let list = restriction.list();
     let user = UserRef::new(&restriction.user);
     let number = restriction.is_listed.then_some(restriction.mute_ends_ms);
-    if fan_out::restriction(ctx, group, list, user)? == number {
+    if group_state::restriction(ctx, group, list, user)? == number {
         return Ok(Update::Skipped);
     }
-    let key = Key::Access(ctx.prefix(), group, list, user);
+    let key = (group, list, user);
     match number {
-        Some(number) => ctx.txn.put_row(&key, &Number { number }),
-        None => ctx.txn.delete_row(&key),
+        Some(number) => ctx.txn.put(rows::Access, key, Number { number }),
+        None => ctx.txn.delete(rows::Access, key),
     }
     Ok(Update::Applied)
 }
@@ -119,36 +111,31 @@ pub(crate) fn restrict(
 /// Sends the deletion of a message to all members and those who have left since, in the name of
 /// `service`. Deleting an edit deletes the edited message, which is where devices show its text.
 pub(crate) fn delete_message(
-    ctx: &mut ApplyContext<'_, '_>,
-    mut group: GroupState,
+    ctx: &mut Context<'_>,
+    mut group: Group<'_>,
     service: UserRef<'_>,
     seq: u64,
-) -> Result<Outcome, Error> {
-    let row: GroupReceipts = ctx
+) -> Handled {
+    let row = ctx
         .txn
-        .row(&Key::GroupReceipts(ctx.prefix(), group.id(), seq))?
-        .unwrap_or_default();
+        .get_or_default(rows::GroupReceipts, (group.id, seq))?;
     let seq = match row.relation() {
         Relation::Unspecified | Relation::Reply => seq,
         Relation::Edit => row.target_seq,
         Relation::Reaction | Relation::Deletion => {
-            return Ok(rejected(
-                Code::Invalid,
-                "a reaction or deletion cannot be deleted",
-            ));
+            return reject(Code::Invalid, "a reaction or deletion cannot be deleted");
         }
     };
-    let key = Key::GroupReceipts(ctx.prefix(), UserRef::new(&group.name), seq);
-    let receipts: Option<GroupReceipts> = ctx.txn.row(&key)?;
+    let receipts = ctx.txn.modify(rows::GroupReceipts, (group.id, seq))?;
     let may_be_by_phone_user = receipts
         .as_ref()
         .map_or(group.row.has_had_phone_users, |it| it.is_by_phone_user);
-    if may_be_by_phone_user && seq < group.user.next_seq {
+    if may_be_by_phone_user && seq < group.row.next_seq {
         let reason = "the author may be a user who signed up by phone number";
-        return Ok(rejected(Code::Forbidden, reason));
+        return reject(Code::Forbidden, reason);
     }
     let message_ref = Cursor {
-        incarnation: group.user.incarnation,
+        incarnation: group.row.incarnation,
         seq,
     };
     let author = match &receipts {
@@ -158,9 +145,9 @@ pub(crate) fn delete_message(
         Some(receipts) => group.members.get(&receipts.sender),
         None if seq != 0 && seq == group.row.last_untracked_deletion_seq => return Ok(done()),
         // The group no longer tracks the message, but devices may still show it.
-        None if (1..=group.user.trimmed_seq).contains(&seq) => None,
-        None if seq < group.user.next_seq && seq_gaps::is_lost(&group.user, message_ref) => None,
-        None => return Ok(rejected(Code::NotFound, "no such message")),
+        None if (1..=group.row.pruned_seq).contains(&seq) => None,
+        None if seq < group.row.next_seq && group.has_lost(message_ref) => None,
+        None => return reject(Code::NotFound, "no such message"),
     };
     let target = Reference {
         relation: Relation::Deletion.into(),
@@ -172,18 +159,19 @@ pub(crate) fn delete_message(
         from: service.to_owned(),
         kind: Kind::Text.into(),
         sent_at_ms: ctx.client_now(),
+        accepted_ms: ctx.client_now(),
         relates_to: Some(Box::new(target)),
         is_moderation: true,
         ..Envelope::default()
     };
-    let members = group.recipients(|_| true);
+    let members = group_state::recipients(&group.members, |_, _| true);
     let sent_ms = receipts.as_ref().map_or(0, |it| it.accepted_ms);
     let former_members = former_members::since(ctx, &group, sent_ms)?;
     let everyone = [&members[..], &former_members].concat();
     if !outbox::backlogged_recipients(ctx, &everyone, &envelope)?.is_empty() {
-        return Ok(outbox::overloaded());
+        return outbox::overloaded();
     }
-    let envelope = fan_out::assign_seq(UserRef::new(&group.name), &mut group.user, envelope);
+    let envelope = group.assign_seq(envelope);
     for (to, membership) in [
         (members, Membership::Unchanged),
         (former_members, Membership::Former),
@@ -192,12 +180,9 @@ pub(crate) fn delete_message(
     }
     if let Some(mut receipts) = receipts {
         (receipts.is_deleted, receipts.deleted_ms) = (true, ctx.now());
-        ctx.txn.put_row(&key, &receipts);
     } else {
         group.row.last_untracked_deletion_seq = seq;
-        ctx.txn
-            .put_row(&Key::Group(ctx.prefix(), group.id()), &group.row);
     }
-    group.put_user(ctx);
+
     Ok(done())
 }

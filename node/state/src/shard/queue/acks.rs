@@ -1,25 +1,20 @@
 //! Handles acks on a user's queue, and deletes entries that are no longer needed.
 //!
-//! An entry is needed until every device has acked it. `User.trimmable_seq` then moves past it
+//! An entry is needed until every device has acked it. `Queue.trimmable_seq` then moves past it
 //! immediately, and reads no longer return it. Rows are deleted in bounded batches: the first batch
 //! by the ack itself, the rest by `Trim` commands. A `Trim` row exists until the last batch is
 //! deleted.
 //!
 //! With server-side [`history`], an entry is also needed until it leaves the history window.
 
-use roost_base::failpoints;
-use roost_base::failpoints::Failpoint;
-use roost_base::ids::UserRef;
-use roost_proto::storage::{Ack, AckOutcome, Outcome, User, outcome};
+use roost_base::failpoints::{self, Failpoint};
 use roost_proto::v1::{Code, Cursor};
 
-use super::{cleanup_schedule, delivery_tracking, entries, eviction, history, sent_copies};
-use crate::shard::accounts::push_eligibility;
-use crate::shard::engine::apply_context::ApplyContext;
+use super::{cleanup_schedule, delivery_tracking, entries, eviction, seq_gaps, withheld};
+use crate::shard::engine::context::{Account, Context};
 use crate::shard::engine::outbox;
-use crate::shard::engine::rejection::{done, rejected};
-use crate::shard::engine::results::Admission;
-use crate::shard::recovery::seq_gaps;
+use crate::shard::engine::rejection::{Handled, reject};
+use crate::shard::engine::results::{Admission, Progress};
 use crate::storage::Error;
 
 /// Maximum number of entries by which one ack advances a cursor.
@@ -28,83 +23,62 @@ const ACK_STEP_ENTRIES_MAX: u64 = 4096;
 /// Maximum number of entries at or below `trimmable_seq` that one command deletes.
 const TRIM_STEP_ENTRIES_MAX: usize = 4096;
 
-/// Advances a device's cursor, sends delivery receipts, and deletes entries that every device has
-/// acked.
-pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, Error> {
-    let user_id = UserRef::new(&ack.user);
-    let Some((mut user, index)) = ctx.device(user_id, ack.device)? else {
-        return Ok(rejected(Code::Unauthenticated, "no such device"));
-    };
-    let requested_cursor = ack.cursor.unwrap_or_default();
-    let is_past_end = requested_cursor.seq >= user.next_seq
-        && !failpoints::is_enabled(Failpoint::CursorUnchecked);
-    if requested_cursor.incarnation != user.incarnation || is_past_end {
-        return Ok(rejected(
-            Code::BadCursor,
-            "the cursor does not belong to this queue",
-        ));
+/// Advances the cursor of the device at `index` toward `requested`, sends delivery receipts, and
+/// deletes entries that every device has acked. Returns whether it stopped short of `requested`.
+pub(crate) fn advance(
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
+    index: usize,
+    requested: Cursor,
+) -> Handled<Progress> {
+    let is_past_end =
+        requested.seq >= user.queue.next_seq && !failpoints::is_enabled(Failpoint::CursorUnchecked);
+    if requested.incarnation != user.incarnation || is_past_end {
+        return reject(Code::BadCursor, "the cursor does not belong to this queue");
     }
-    // Entries at or below `trimmable_seq` no longer exist (they may have expired), so every cursor
-    // is effectively at least `trimmable_seq`.
-    let start = user.devices[index].cursor_seq.max(user.trimmable_seq);
-    let max_rank = seq_gaps::rank(&user, start).saturating_add(ACK_STEP_ENTRIES_MAX);
+    let lost = &user.queue.lost_seqs;
     // Ignore a cursor that belongs to a different history of this queue.
-    let is_foreign = seq_gaps::is_foreign(&user.lost_seqs, user.next_seq - 1, requested_cursor.seq);
-    let requested_seq = if is_foreign { 0 } else { requested_cursor.seq };
-    let seq = requested_seq.min(seq_gaps::seq_at_rank(&user, max_rank));
+    if seq_gaps::is_foreign(lost, user.queue.last_seq(), requested.seq) {
+        return Ok(Progress::Done);
+    }
+    let start = user.acked_seq(&user.devices[index]);
+    let max_rank = seq_gaps::rank(lost, start).saturating_add(ACK_STEP_ENTRIES_MAX);
+    let seq = requested.seq.min(seq_gaps::seq_at_rank(lost, max_rank));
     if seq > user.devices[index].cursor_seq {
+        let before = (user.devices[index].cursor_seq, user.queue.clone());
         user.devices[index].cursor_seq = seq;
-        user.delivered_seq = user.delivered_seq.max(seq);
-        if try_trim_and_report(ctx, user_id, &mut user)?.is_outbox_full() {
-            return Ok(outbox::overloaded());
+        user.queue.delivered_seq = user.queue.delivered_seq.max(seq);
+        if try_trim_and_report(ctx, user)?.is_outbox_full() {
+            (user.devices[index].cursor_seq, user.queue) = before;
+            return outbox::overloaded();
         }
-        push_eligibility::reset(ctx, &mut user.devices[index]);
         // Skip this if the acking device is the slowest one: the sent copies of its messages were
         // already deleted when the other devices acked them.
-        let slowest_seq = user.devices.iter().map(|device| device.cursor_seq).min();
-        if slowest_seq != Some(user.devices[index].cursor_seq) {
-            remove_copies(ctx, user_id, &mut user, start + 1)?;
+        if user.devices.iter().any(|device| device.cursor_seq < seq) {
+            remove_copies(ctx, user, start + 1)?;
         }
-        eviction::move_to_history(ctx, user_id, &mut user)?;
-        schedule_trim_if_needed(ctx, user_id, &mut user);
+        finish_step(ctx, user)?;
     }
-    let cursor = Cursor {
-        incarnation: user.incarnation,
-        seq: user.devices[index].cursor_seq.max(user.trimmable_seq),
-    };
-    let has_more = cursor.seq < requested_seq;
-    ctx.txn.put_user(user_id, user);
-    let is_read = match ack.read.as_deref().filter(|read| read.user == ack.user) {
-        Some(read) => sent_copies::mark_read(ctx, read)? == done(),
-        None => false,
-    };
-    Ok(Outcome::from(outcome::Outcome::Ack(AckOutcome {
-        cursor: Some(cursor),
-        more: has_more,
-        is_read,
-    })))
+    let is_short = user.acked_seq(&user.devices[index]) < requested.seq;
+    Ok(if is_short {
+        Progress::More
+    } else {
+        Progress::Done
+    })
 }
 
 /// Advances `trimmable_seq` to the slowest device's cursor, deletes the first batch of entries, and
-/// notifies the senders. The caller stores `user`.
-pub(crate) fn trim_and_report(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
-) -> Result<(), Error> {
-    try_trim_and_report(ctx, user_id, user)?;
-    eviction::move_to_history(ctx, user_id, user)?;
-    schedule_trim_if_needed(ctx, user_id, user);
-    Ok(())
+/// notifies the senders.
+pub(crate) fn trim_and_report(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<(), Error> {
+    try_trim_and_report(ctx, user)?;
+    finish_step(ctx, user)
 }
 
 /// Deletes a bounded number of sent copies, starting at `first`, that every device except their
-/// sender has acked. The sending device may ack them much later, or never. The caller stores
-/// `user`.
+/// sender has acked. The sending device may ack them much later, or never.
 pub(crate) fn remove_copies(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
     first: u64,
 ) -> Result<(), Error> {
     let Some(slowest_device) = user.devices.iter().min_by_key(|device| device.cursor_seq) else {
@@ -114,56 +88,51 @@ pub(crate) fn remove_copies(
     let other_devices = user.devices.iter();
     let other_devices = other_devices.filter(|device| device.device != sender);
     let last = other_devices.map(|device| device.cursor_seq).min();
-    let first = first.max(user.trimmable_seq + 1);
+    let first = first.max(user.queue.trimmable_seq + 1);
     let last = last
-        .unwrap_or(user.next_seq - 1)
-        .min(history::released_seq(user));
+        .unwrap_or(user.queue.last_seq())
+        .min(user.history.released_seq());
     if first > last {
         return Ok(());
     }
-    let mut copies = entries::load_headers(ctx, user_id, first, last, TRIM_STEP_ENTRIES_MAX)?;
-    copies.retain(|entry| !entry.has_sender && user_id == entry.from && entry.device == sender);
-    entries::remove(ctx, user_id, user, &copies)
+    let mut copies = entries::load_headers(ctx, user.id, first, last, TRIM_STEP_ENTRIES_MAX)?;
+    copies.retain(|entry| !entry.has_sender && user.id == entry.from && entry.device == sender);
+    entries::remove(ctx, user, &copies)
 }
 
 /// Deletes a bounded number of entries at or below `trimmable_seq`. Entries that were never acked
 /// because the account was removed are reported to their senders as expired. Returns `OutboxFull`
-/// if the receipts do not fit in the outbox. The caller stores `user`.
+/// if the receipts do not fit in the outbox.
 pub(crate) fn trim_entries(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
 ) -> Result<Admission, Error> {
-    if user.trimmed_seq == user.trimmable_seq {
+    let withheld = if user.removed {
+        withheld::load(ctx, user, None)?
+    } else {
+        Vec::new()
+    };
+    if user.queue.trimmed_seq == user.queue.trimmable_seq && withheld.is_empty() {
         return Ok(Admission::Admitted);
     }
-    let first = user.trimmed_seq + 1;
-    let last = user.trimmable_seq;
-    let headers = entries::load_headers(ctx, user_id, first, last, TRIM_STEP_ENTRIES_MAX)?;
-    if delivery_tracking::report_removed(ctx, user_id, user, &headers)?.is_outbox_full() {
+    let first = user.queue.trimmed_seq + 1;
+    let last = user.queue.trimmable_seq;
+    let headers = entries::load_headers(ctx, user.id, first, last, TRIM_STEP_ENTRIES_MAX)?;
+    if delivery_tracking::report_removed(ctx, user, &headers, withheld)?.is_outbox_full() {
         return Ok(Admission::OutboxFull);
     }
-    entries::remove(ctx, user_id, user, &headers)?;
-    user.trimmed_seq = match headers.last() {
+    entries::remove(ctx, user, &headers)?;
+    user.queue.trimmed_seq = match headers.last() {
         Some(entry) if headers.len() == TRIM_STEP_ENTRIES_MAX => entry.seq,
-        _ => user.trimmable_seq,
+        _ => user.queue.trimmable_seq,
     };
     Ok(Admission::Admitted)
-}
-
-/// Whether all entries at or below `trimmable_seq` are deleted and all senders have been notified.
-pub(crate) fn is_trimmed_and_reported(user: &User) -> bool {
-    user.trimmed_seq == user.trimmable_seq && user.receipts_issued_seq == user.delivered_seq
 }
 
 /// Like [`trim_and_report`], but does not write a `Trim` row. Returns `OutboxFull` and writes
 /// nothing if the receipts do not fit in the outbox. Entries are deleted before the senders are
 /// notified, so that each entry is read only once.
-fn try_trim_and_report(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
-) -> Result<Admission, Error> {
+fn try_trim_and_report(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<Admission, Error> {
     // Without devices, entries that are not history are retained until a device is added or they
     // expire.
     let cursors = user.devices.iter().map(|device| device.cursor_seq);
@@ -172,25 +141,28 @@ fn try_trim_and_report(
     } else {
         cursors.min()
     };
-    let slowest_seq = trimmable_seq.unwrap_or(user.history_seq);
-    user.trimmable_seq = user
+    let slowest_seq = trimmable_seq.unwrap_or(user.history.seq);
+    user.queue.trimmable_seq = user
+        .queue
         .trimmable_seq
-        .max(slowest_seq.min(history::released_seq(user)));
-    let old_trimmed_seq = user.trimmed_seq;
-    if trim_entries(ctx, user_id, user)?.is_outbox_full() {
+        .max(slowest_seq.min(user.history.released_seq()));
+    let old_trimmed_seq = user.queue.trimmed_seq;
+    if trim_entries(ctx, user)?.is_outbox_full() {
         return Ok(Admission::OutboxFull);
     }
-    let admission = delivery_tracking::report_delivered(ctx, user_id, user)?;
-    Ok(if user.trimmed_seq > old_trimmed_seq {
+    let admission = delivery_tracking::report_delivered(ctx, user)?;
+    Ok(if user.queue.trimmed_seq > old_trimmed_seq {
         Admission::Admitted
     } else {
         admission
     })
 }
 
-/// Writes a `Trim` row if work remains. The caller stores `user`.
-fn schedule_trim_if_needed(ctx: &mut ApplyContext<'_, '_>, user_id: UserRef<'_>, user: &mut User) {
-    if !is_trimmed_and_reported(user) {
-        cleanup_schedule::schedule_trim(ctx, user_id, user);
+/// Moves delivered entries to the history, and writes a `Trim` row if work remains.
+fn finish_step(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<(), Error> {
+    eviction::move_to_history(ctx, user)?;
+    if !user.queue.is_trimmed_and_reported() {
+        cleanup_schedule::schedule_trim(ctx, user);
     }
+    Ok(())
 }

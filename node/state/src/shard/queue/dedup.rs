@@ -11,127 +11,123 @@
 //! row, and a producer takes about 25 bytes. The pair's row itself has a 49-byte key, plus 4 bytes
 //! for each segment that has id rows.
 
-use roost_base::auth::ClusterSecret;
-use roost_base::ids::{DeviceId, UserHash, UserRef};
-use roost_proto::storage::{DedupEntry as StoredResponse, DedupUsage, InlineDedupEntry, Sender};
-use roost_proto::v1::{Code, Cursor};
+use roost_base::ids::{UserHash, UserRef};
+use roost_proto::storage::{DedupEntry, InlineDedupEntry};
+use roost_proto::v1::Code;
 
 use super::dedup_quota;
 use super::entries::EntryHeader;
-use crate::shard::engine::apply_context::{ApplyContext, day};
-use crate::shard::engine::txn::Txn;
+use crate::rows::{self, Row, RowMut, Txn, View as _};
+use crate::shard::engine::context::Context;
 use crate::storage::Error;
-use crate::storage::keys::{DedupKey, Key, StatePrefix};
+use crate::time::day;
 
 /// Maximum number of ids stored inline in the pair's row. Kept small because the row is rewritten
 /// for every message.
 const INLINE_IDS_MAX: usize = 2;
 
-/// Identifies a (sender device, recipient) pair.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PairId {
-    pub(crate) recipient: UserHash,
-    pub(crate) sender: UserHash,
-    pub(crate) device: DeviceId,
+/// The borrowed rows of a (sender device, recipient) pair, without what has expired or was evicted.
+pub(crate) struct Pair<'t> {
+    txn: &'t Txn<'t>,
+    id: PairId,
+    pub(crate) row: RowMut<'t, rows::Sender>,
+    pub(crate) usage: RowMut<'t, rows::DedupUsage>,
 }
 
-impl PairId {
-    pub(crate) fn new(
-        secret: &ClusterSecret,
-        recipient: UserRef<'_>,
-        sender: UserRef<'_>,
-        device: u32,
-    ) -> Self {
-        Self {
-            recipient: secret.user_hash(recipient.as_str()),
-            sender: secret.user_hash(sender.as_str()),
-            device: DeviceId(device),
-        }
-    }
+/// Identifies a pair by its recipient, sender and device.
+pub(crate) type PairId = (UserHash, UserHash, u32);
 
-    /// Returns the key of the pair's row.
-    pub(crate) fn key(self, prefix: StatePrefix) -> Key<'static> {
-        Key::Sender(prefix, self.recipient, self.sender, self.device)
-    }
-
-    /// Returns the key of the sender device's dedup usage row.
-    pub(crate) fn usage_key(self, prefix: StatePrefix) -> Key<'static> {
-        Key::DedupUsage(prefix, self.sender, self.device)
-    }
-
-    /// Returns the key of the row that stores an id that is not inline.
-    pub(crate) fn id_key(self, prefix: StatePrefix, segment: u64, id: &str) -> Key<'_> {
-        let (day, segment) = dedup_quota::split_segment(segment);
-        let dedup_key = DedupKey {
-            day,
-            sender: self.sender,
-            device: self.device,
-            segment,
-            recipient: self.recipient,
+impl<'t> Pair<'t> {
+    pub(crate) fn borrow(ctx: &Context<'t>, id: PairId) -> Result<Self, Error> {
+        let mut pair = Self {
+            txn: ctx.txn,
             id,
+            row: ctx.txn.modify_or_default(rows::Sender, id)?,
+            usage: ctx.txn.modify_or_default(rows::DedupUsage, (id.1, id.2))?,
         };
-        Key::DedupEntry(prefix, dedup_key)
+        dedup_quota::prune(ctx, &mut pair.usage);
+        prune(
+            ctx,
+            &mut pair.row,
+            dedup_quota::first_retained(ctx, &pair.usage),
+        );
+        Ok(pair)
     }
-}
 
-/// Finds the stored response and the segment of an id. The segments of `likely_day` are searched
-/// first. `row` is the pair's row, with evicted segments already pruned.
-pub(crate) fn find(
-    txn: &Txn<'_>,
-    pair: PairId,
-    row: &Sender,
-    id: &str,
-    likely_day: u32,
-) -> Result<Option<(u64, StoredResponse)>, Error> {
-    if let Some(inline) = row.inline_ids.iter().find(|inline| inline.id == id) {
-        return Ok(Some((
-            inline.segment,
-            inline.entry.clone().unwrap_or_default(),
-        )));
+    /// Finds the segment and the stored response of an id. The segments of `likely_day` are
+    /// searched first.
+    pub(crate) fn find(
+        &self,
+        id: &str,
+        likely_day: u32,
+    ) -> Result<Option<(u64, DedupEntry)>, Error> {
+        if let Some(inline) = self.row.inline_ids.iter().find(|inline| inline.id == id) {
+            return Ok(Some((
+                inline.segment,
+                inline.entry.clone().unwrap_or_default(),
+            )));
+        }
+        let is_likely = |segment: &&u64| dedup_quota::split_segment(**segment).0 == likely_day;
+        let newest_first = || self.row.segments.iter().rev();
+        let other_segments = newest_first().filter(|segment| !is_likely(segment));
+        for &segment in newest_first().filter(is_likely).chain(other_segments) {
+            if let Some(response) = self.txn.get(rows::DedupEntry, self.key(segment, id))? {
+                return Ok(Some((segment, response)));
+            }
+        }
+        Ok(None)
     }
-    let is_likely = |segment: &&u64| dedup_quota::split_segment(**segment).0 == likely_day;
-    let newest_first = || row.segments.iter().rev();
-    let other_segments = newest_first().filter(|segment| !is_likely(segment));
-    for &segment in newest_first().filter(is_likely).chain(other_segments) {
-        if let Some(response) = txn.row(&pair.id_key(txn.prefix(), segment, id))? {
-            return Ok(Some((segment, response)));
+
+    /// Frees capacity for a new id. Returns false if that is not possible yet.
+    pub(crate) fn ensure_capacity(&mut self, ctx: &Context<'_>) -> bool {
+        let has_capacity = dedup_quota::evict_oldest(ctx, self.id.1, self.id.2, &mut self.usage);
+        prune(
+            ctx,
+            &mut self.row,
+            dedup_quota::first_retained(ctx, &self.usage),
+        );
+        has_capacity
+    }
+
+    /// Stores the response for an id in the newest segment, replacing any in `old_segment`.
+    pub(crate) fn insert(
+        &mut self,
+        ctx: &Context<'_>,
+        (id, sent_at_ms): (&str, u64),
+        response: DedupEntry,
+        old_segment: Option<u64>,
+    ) {
+        let segment = dedup_quota::record_id(ctx, &mut self.usage, sent_at_ms, old_segment);
+        if let Some(inline) = self
+            .row
+            .inline_ids
+            .iter_mut()
+            .find(|inline| inline.id == id)
+        {
+            (inline.segment, inline.entry) = (segment, Some(response));
+            return;
+        }
+        if let Some(old) = old_segment.filter(|old| *old != segment) {
+            self.txn.delete(rows::DedupEntry, self.key(old, id));
+        }
+        if self.row.segments.is_empty() && self.row.inline_ids.len() < INLINE_IDS_MAX {
+            let (id, entry) = (id.to_owned(), Some(response));
+            self.row
+                .inline_ids
+                .push(InlineDedupEntry { segment, id, entry });
+            return;
+        }
+        self.txn
+            .put(rows::DedupEntry, self.key(segment, id), response);
+        if self.row.segments.last() != Some(&segment) {
+            self.row.segments.push(segment);
         }
     }
-    Ok(None)
-}
 
-/// Stores the response for an id in `segment`, which must be the newest, replacing any entry in
-/// `old_segment`. The caller stores `row`.
-pub(crate) fn insert(
-    ctx: &mut ApplyContext<'_, '_>,
-    pair: PairId,
-    row: &mut Sender,
-    (segment, id): (u64, &str),
-    response: StoredResponse,
-    old_segment: Option<u64>,
-) {
-    let prefix = ctx.prefix();
-    let inline_entry = row.inline_ids.iter_mut().find(|inline| inline.id == id);
-    if let Some(inline) = inline_entry {
-        inline.segment = segment;
-        inline.entry = Some(response);
-        return;
-    }
-    if let Some(old) = old_segment.filter(|old| *old != segment) {
-        ctx.txn.delete_row(&pair.id_key(prefix, old, id));
-    }
-    if row.segments.is_empty() && row.inline_ids.len() < INLINE_IDS_MAX {
-        row.inline_ids.push(InlineDedupEntry {
-            segment,
-            id: id.to_owned(),
-            entry: Some(response),
-        });
-        return;
-    }
-    ctx.txn
-        .put_row(&pair.id_key(prefix, segment, id), &response);
-    if row.segments.last() != Some(&segment) {
-        row.segments.push(segment);
+    fn key<'k>(&self, segment: u64, id: &'k str) -> <rows::DedupEntry as Row>::Key<'k> {
+        let (recipient, sender, device) = self.id;
+        let (day, segment) = dedup_quota::split_segment(segment);
+        (day, sender, device, segment, recipient, id)
     }
 }
 
@@ -139,68 +135,63 @@ pub(crate) fn insert(
 /// a sender query the status later, even if the sender was offline and the receipt was dropped for
 /// lack of space.
 pub(crate) fn mark_expired(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     recipient: UserRef<'_>,
-    incarnation: u64,
     entry: &EntryHeader,
 ) -> Result<(), Error> {
-    let pair = PairId::new(
-        ctx.secret,
-        recipient,
-        UserRef::new(&entry.from),
-        entry.device,
-    );
-    let message_ref = Some(Cursor {
-        incarnation,
-        seq: entry.seq,
-    });
-    let key = pair.key(ctx.prefix());
-    let usage_key = pair.usage_key(ctx.prefix());
-    let mut usage: DedupUsage = ctx.txn.hot(&usage_key)?.unwrap_or_default();
-    dedup_quota::prune(ctx, &mut usage);
-    let mut row: Sender = ctx.txn.hot(&key)?.unwrap_or_default();
-    prune_before(&mut row, dedup_quota::first_retained(ctx, &usage));
-    let existing = find(ctx.txn, pair, &row, &entry.id, day(entry.accepted_ms))?;
-    // The id was evicted before its entry expired, and then reused for another message.
-    let is_other_message = |response: &StoredResponse| {
-        response.message_ref != message_ref && !is_id_too_old_rejection(response)
-    };
-    if existing
-        .as_ref()
-        .is_some_and(|(_, response)| is_other_message(response))
-    {
-        return Ok(());
-    }
-    let response = StoredResponse {
-        message_ref,
-        error: None,
-        expired: true,
-        content_hash: existing
+    let sender = ctx.secret.user_hash(&entry.from);
+    let mut pair = Pair::borrow(ctx, (ctx.user_hash(recipient), sender, entry.device))?;
+    let (old_segment, old) = pair.find(&entry.id, day(entry.accepted_ms))?.unzip();
+    let message_ref = Some(entry.message_ref);
+    // A retry that arrives after the id was evicted gets `ID_TOO_OLD`. Any other response means
+    // that the id was reused.
+    let is_too_old = |it: &DedupEntry| {
+        it.error
             .as_ref()
-            .map_or(0, |(_, response)| response.content_hash),
+            .is_some_and(|error| error.code() == Code::IdTooOld)
     };
-    let old_segment = existing.map(|(segment, _)| segment);
-    let segment = dedup_quota::record_id(ctx, &mut usage, entry.sent_at_ms, old_segment);
-    let id = (segment, &entry.id[..]);
-    insert(ctx, pair, &mut row, id, response, old_segment);
-    ctx.txn.put_hot(&key, row);
-    ctx.txn.put_hot(&usage_key, usage);
+    if old
+        .as_ref()
+        .is_none_or(|old| old.message_ref == message_ref || is_too_old(old))
+    {
+        let response = DedupEntry {
+            message_ref,
+            error: None,
+            expired: true,
+            ..old.unwrap_or_default()
+        };
+        pair.insert(ctx, (&entry.id, entry.sent_at_ms), response, old_segment);
+    }
     Ok(())
 }
 
-/// Removes all segments and ids before `segment` from the pair's row. Returns false if there were
-/// none.
-pub(crate) fn prune_before(row: &mut Sender, segment: u64) -> bool {
-    let old_lengths = (row.segments.len(), row.inline_ids.len());
-    row.segments
-        .retain(|stored_segment| *stored_segment >= segment);
-    row.inline_ids.retain(|inline| inline.segment >= segment);
-    old_lengths != (row.segments.len(), row.inline_ids.len())
+/// Lets a status query report the delivery of a message that is no longer withheld.
+pub(crate) fn mark_disclosed(
+    ctx: &Context<'_>,
+    recipient: UserRef<'_>,
+    entry: &EntryHeader,
+) -> Result<(), Error> {
+    let sender = ctx.secret.user_hash(&entry.from);
+    let mut pair = Pair::borrow(ctx, (ctx.user_hash(recipient), sender, entry.device))?;
+    if let Some((segment, mut response)) = pair.find(&entry.id, day(entry.accepted_ms))?
+        && response.message_ref == Some(entry.message_ref)
+    {
+        response.entry_seq = entry.seq;
+        pair.insert(ctx, (&entry.id, entry.sent_at_ms), response, Some(segment));
+    }
+    Ok(())
 }
 
-/// Whether the stored response is an `ID_TOO_OLD` rejection, which a retry gets if it arrives after
-/// the id was evicted.
-fn is_id_too_old_rejection(response: &StoredResponse) -> bool {
-    let error = response.error.as_ref();
-    error.is_some_and(|error| error.code() == Code::IdTooOld)
+/// Removes the segments and ids before `segment` from a pair's row, and the producers that have
+/// been idle for longer than the dedup window.
+pub(crate) fn prune(ctx: &Context<'_>, row: &mut RowMut<'_, rows::Sender>, segment: u64) {
+    let first_used_ms = ctx.now().saturating_sub(ctx.limits.dedup_window_ms);
+    if row.segments.iter().any(|it| *it < segment)
+        || row.inline_ids.iter().any(|it| it.segment < segment)
+        || row.producers.iter().any(|it| it.used_ms < first_used_ms)
+    {
+        row.segments.retain(|it| *it >= segment);
+        row.inline_ids.retain(|it| it.segment >= segment);
+        row.producers.retain(|it| it.used_ms >= first_used_ms);
+    }
 }

@@ -7,11 +7,12 @@
 //! with `ID_TOO_OLD`, as if it were outside the dedup window. A high-volume device is therefore
 //! never blocked, and no message is accepted twice.
 
-use roost_base::ids::{DeviceId, UserHash};
+use roost_base::ids::UserHash;
 use roost_proto::storage::{DedupSegment, DedupUsage};
 
-use crate::shard::engine::apply_context::{ApplyContext, CLOCK_AHEAD_MAX_MS, DAY_MS};
-use crate::storage::keys;
+use crate::rows::{self, Row as _, RowMut, View as _};
+use crate::shard::engine::context::Context;
+use crate::time::{CLOCK_AHEAD_MAX_MS, DAY_MS};
 
 /// Number of segments into which a device's quota is divided if all ids are from the same day.
 const SEGMENTS_PER_QUOTA: u64 = 8;
@@ -41,10 +42,10 @@ pub(crate) fn id_count(usage: &DedupUsage) -> u64 {
 /// false if the oldest segment cannot be evicted yet because some of its messages have a send time
 /// in the future.
 pub(crate) fn evict_oldest(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     sender: UserHash,
-    device: DeviceId,
-    usage: &mut DedupUsage,
+    device: u32,
+    usage: &mut RowMut<'_, rows::DedupUsage>,
 ) -> bool {
     while id_count(usage) >= ctx.limits.sender_ids_max {
         let oldest = usage.segments.first().copied();
@@ -52,7 +53,7 @@ pub(crate) fn evict_oldest(
             return false;
         };
         let (day, segment) = split_segment(oldest.segment);
-        let rows = keys::dedup_entries_of_segment(ctx.prefix(), day, sender, device, segment);
+        let rows = rows::DedupEntry.range(ctx.txn.prefix(), (day, sender, device, segment));
         ctx.txn.delete_range(rows);
         usage.segments.remove(0);
         if usage.segments.is_empty() {
@@ -71,7 +72,7 @@ pub(crate) fn evict_oldest(
 /// Adds an id sent at `sent_at_ms` to the newest segment's count, and subtracts it from the count
 /// of `old_segment`. Returns the newest segment.
 pub(crate) fn record_id(
-    ctx: &ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     usage: &mut DedupUsage,
     sent_at_ms: u64,
     old_segment: Option<u64>,
@@ -109,7 +110,7 @@ pub(crate) fn record_id(
 }
 
 /// Returns the oldest retained segment.
-pub(crate) fn first_retained(ctx: &ApplyContext<'_, '_>, usage: &DedupUsage) -> u64 {
+pub(crate) fn first_retained(ctx: &Context<'_>, usage: &DedupUsage) -> u64 {
     let first_unexpired = first_segment(ctx.applied.first_dedup_day);
     usage
         .segments
@@ -117,19 +118,18 @@ pub(crate) fn first_retained(ctx: &ApplyContext<'_, '_>, usage: &DedupUsage) -> 
         .map_or(first_unexpired, |first| first.segment)
 }
 
-/// Removes expired segments. Returns false if there was nothing to remove.
-pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, usage: &mut DedupUsage) -> bool {
+/// Removes expired segments.
+pub(crate) fn prune(ctx: &Context<'_>, usage: &mut RowMut<'_, rows::DedupUsage>) {
     let first_day = ctx.applied.first_dedup_day;
-    let before = (usage.segments.len(), usage.evicted_ms);
-    usage
-        .segments
-        .retain(|segment| segment.segment >= first_segment(first_day));
+    let is_live = |it: &DedupSegment| it.segment >= first_segment(first_day);
+    if !usage.segments.iter().all(is_live) {
+        usage.segments.retain(is_live);
+    }
     // Messages this old are now rejected regardless of the device, so the device's own cutoff is no
     // longer needed.
-    if usage.evicted_ms < u64::from(first_day) * DAY_MS + CLOCK_AHEAD_MAX_MS {
+    if (1..u64::from(first_day) * DAY_MS + CLOCK_AHEAD_MAX_MS).contains(&usage.evicted_ms) {
         usage.evicted_ms = 0;
     }
-    before != (usage.segments.len(), usage.evicted_ms)
 }
 
 /// Returns the latest send time in a segment. For a segment from an earlier day, this is an upper

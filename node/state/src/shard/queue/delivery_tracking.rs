@@ -1,130 +1,218 @@
 //! Tracks which entries are delivered, and sends receipts to their senders: *delivered* when the
 //! first device acks an entry, and *expired* when an entry is deleted without any ack.
 //!
-//! A new device starts at the delivered mark (`User.delivered_seq`). Every device therefore acks a
+//! A new device starts at the delivered mark (`Queue.delivered_seq`). Every device therefore acks a
 //! range that begins at or below the mark, so this single number is enough to record which entries
 //! are delivered. An entry deleted without an ack is reported as expired before the mark passes it,
 //! so a watermark never claims that it was delivered.
 //!
 //! For group messages, the group gets a receipt that lists exactly which messages were delivered
-//! ([`group_receipts`](crate::shard::groups::group_receipts)). Expired group messages are not
+//! to this member. Expired group messages are not
 //! reported. When an account is removed, its undelivered messages are reported as well, so that the
 //! group stops waiting for that member.
 //!
-//! Entries without a sender ([`entries::has_sender`]) do not generate receipts.
+//! Entries without a sender ([`entries::has_sender`]) do not generate receipts, and
+//! [`withheld`] ones are reported as if the user were offline.
 
 use std::collections::BTreeMap;
 
 use roost_base::ids::UserRef;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{GroupReceipt, User};
+use roost_proto::storage::{GroupReceipt, OutboxItem};
 use roost_proto::v1::{Range, Receipt, Status};
 
-use super::dedup;
 use super::entries::{self, EntryHeader};
-use crate::shard::engine::apply_context::ApplyContext;
+use super::{consent, dedup, refs, withheld};
+use crate::shard::engine::context::{Account, Context};
 use crate::shard::engine::outbox;
-use crate::shard::engine::outbox::OutgoingReceipt;
 use crate::shard::engine::results::Admission;
 use crate::storage::Error;
 
 /// Maximum number of entries that one step reads in order to notify their senders.
 const REPORT_STEP_ENTRIES_MAX: usize = 4096;
 
-/// Whether any device has acked an entry. Valid only for entries that still exist.
-pub(crate) fn is_delivered(user: &User, seq: u64) -> bool {
-    seq <= user.delivered_seq
-}
-
-/// Advances the delivered mark past the newest entry if all earlier entries are delivered. The
-/// newest entry must not have a sender. Afterward, new devices skip the entry, and it can be
-/// evicted if the queue is full.
-pub(crate) fn mark_newest_delivered(user: &mut User, seq: u64) {
-    if user.delivered_seq == seq - 1 {
-        if user.receipts_issued_seq == user.delivered_seq {
-            user.receipts_issued_seq = seq;
-        }
-        user.delivered_seq = seq;
-    }
-}
-
 /// Advances the delivered mark past deleted entries, and sends *delivered* receipts for a bounded
-/// number of entries up to the mark. Returns `OutboxFull` if the outbox is full. The caller stores
-/// `user`.
+/// number of entries up to the mark. Returns `OutboxFull` if the outbox is full.
 pub(crate) fn report_delivered(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
 ) -> Result<Admission, Error> {
-    user.delivered_seq = user.delivered_seq.max(user.trimmed_seq);
-    user.receipts_issued_seq = user.receipts_issued_seq.max(user.trimmed_seq);
-    if user.receipts_issued_seq == user.delivered_seq {
+    user.queue.delivered_seq = user.queue.delivered_seq.max(user.queue.trimmed_seq);
+    user.queue.receipts_issued_seq = user.queue.receipts_issued_seq.max(user.queue.trimmed_seq);
+    if user.queue.receipts_issued_seq == user.queue.delivered_seq {
         return Ok(Admission::Admitted);
     }
-    let first = user.receipts_issued_seq + 1;
-    let last = user.delivered_seq;
-    let entries = entries::load_headers(ctx, user_id, first, last, REPORT_STEP_ENTRIES_MAX)?;
-    if outbox::enqueue_receipts(ctx, delivered_receipts(user_id, user, entries.iter()))?
-        .is_outbox_full()
-    {
+    let first = user.queue.receipts_issued_seq + 1;
+    let last = user.queue.delivered_seq;
+    let entries = entries::load_headers(ctx, user.id, first, last, REPORT_STEP_ENTRIES_MAX)?;
+    if send(ctx, user, Report::of_delivered(entries.iter()), Vec::new())?.is_outbox_full() {
         return Ok(Admission::OutboxFull);
     }
-    user.receipts_issued_seq = match entries.last() {
+    user.queue.receipts_issued_seq = match entries.last() {
         Some(entry) if entries.len() == REPORT_STEP_ENTRIES_MAX => entry.seq,
-        _ => user.delivered_seq,
+        _ => user.queue.delivered_seq,
     };
     Ok(Admission::Admitted)
 }
 
-/// Notifies the senders of entries that are about to be deleted. `removed` must be in ascending
-/// order. Entries that no device has acked are reported as *expired*, and their dedup entries are
-/// marked accordingly. Acked entries are reported as *delivered* unless they have already been
+/// Notifies the senders of entries that are about to be deleted, and of `withheld` messages that
+/// have expired. `removed` must be in ascending order. Entries that no device has acked are
+/// reported as *expired*. Acked entries are reported as *delivered* unless they have already been
 /// reported. Returns `OutboxFull` and writes nothing if the outbox is full.
 pub(crate) fn report_removed(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
     removed: &[EntryHeader],
+    withheld: Vec<EntryHeader>,
 ) -> Result<Admission, Error> {
-    let undelivered = || {
-        removed
-            .iter()
-            .filter(|entry| !is_delivered(user, entry.seq))
-    };
-    let unreported = removed
+    let (delivered, undelivered) =
+        removed.split_at(removed.partition_point(|it| user.queue.is_delivered(it.seq)));
+    let unreported = delivered
         .iter()
-        .filter(|header| header.seq > user.receipts_issued_seq && is_delivered(user, header.seq));
-    // An *expired* receipt must precede any watermark that covers the same entries.
-    let mut receipts = expired_receipts(user_id, user, undelivered());
-    receipts.extend(delivered_receipts(user_id, user, unreported));
+        .filter(|it| it.seq > user.queue.receipts_issued_seq);
+    let mut report = Report::of_delivered(unreported);
+    report
+        .expired
+        .extend(undelivered.iter().filter(|it| is_reported(it)));
     if user.removed {
-        receipts.extend(group_receipts_for(undelivered(), true));
+        report
+            .group_receipts
+            .extend(group_receipts_for(undelivered.iter(), true));
     }
-    if outbox::enqueue_receipts(ctx, receipts)?.is_outbox_full() {
-        return Ok(Admission::OutboxFull);
-    }
-    for entry in undelivered().filter(|entry| entry.has_sender && entry.in_group.is_none()) {
-        dedup::mark_expired(ctx, user_id, user.incarnation, entry)?;
-    }
-    Ok(Admission::Admitted)
+    send(ctx, user, report, withheld)
 }
 
-/// Builds the receipts for a delivered prefix of the queue: a *delivered* watermark at each
-/// sender's last entry, plus the group receipts.
-fn delivered_receipts<'k>(
-    user_id: UserRef<'_>,
-    user: &User,
-    entries: impl Iterator<Item = &'k EntryHeader> + Clone,
-) -> Vec<OutgoingReceipt> {
-    let direct_messages = entries.clone().filter(|entry| is_direct_message(entry));
-    let last_seqs: BTreeMap<&str, u64> = direct_messages
-        .map(|header| (header.from.as_str(), header.seq))
-        .collect();
-    let receipts = last_seqs.into_iter().map(|(sender, up_to_seq)| {
-        let receipt = outbox::watermark(user_id, user, Status::Delivered, up_to_seq);
-        (sender.to_owned(), Content::Receipt(receipt))
-    });
-    receipts.chain(group_receipts_for(entries, false)).collect()
+/// Sends a *read* watermark. Returns `OutboxFull` and writes nothing if the outbox is full.
+pub(crate) fn report_read(
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
+    sender: &str,
+    ref_seq: u64,
+) -> Result<Admission, Error> {
+    let watermarks = [(sender, (Status::Read, ref_seq, 0))].into();
+    send(
+        ctx,
+        user,
+        Report {
+            watermarks,
+            ..Report::default()
+        },
+        Vec::new(),
+    )
+}
+
+/// Receipts that are sent together or not at all.
+#[derive(Default)]
+struct Report<'a> {
+    expired: Vec<&'a EntryHeader>,
+    /// By sender: the status, the last ref, and the device that sent that message.
+    watermarks: BTreeMap<&'a str, (Status, u64, u32)>,
+    group_receipts: Vec<OutboxItem>,
+}
+
+impl<'a> Report<'a> {
+    /// Reports a delivered prefix of the queue.
+    fn of_delivered(entries: impl Iterator<Item = &'a EntryHeader> + Clone) -> Self {
+        let direct = entries.clone().filter(|it| is_reported(it));
+        let watermark = |it: &EntryHeader| (Status::Delivered, it.message_ref.seq, it.device);
+        Self {
+            expired: Vec::new(),
+            watermarks: direct.map(|it| (&it.from[..], watermark(it))).collect(),
+            group_receipts: group_receipts_for(entries, false),
+        }
+    }
+}
+
+fn is_reported(entry: &EntryHeader) -> bool {
+    entry.is_direct() && !entry.is_withheld
+}
+
+/// Sends a report, and settles the `withheld` messages and those that its watermarks cover. The
+/// dedup entries of expired messages are marked accordingly.
+fn send(
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
+    report: Report<'_>,
+    withheld: Vec<EntryHeader>,
+) -> Result<Admission, Error> {
+    let mut settled = withheld;
+    for (sender, (_, ref_seq, _)) in &report.watermarks {
+        settled.retain(|it| it.from != *sender || it.message_ref.seq > *ref_seq);
+        let own = withheld::load(ctx, user, Some(sender))?.into_iter();
+        settled.extend(own.filter(|it| it.message_ref.seq <= *ref_seq));
+    }
+    let (mut expired, mut disclosed) = (report.expired, Vec::new());
+    for message in &settled {
+        // A delivery is disclosed once the sender has a chat that the user sees, or is accepted.
+        let watermark = report.watermarks.get(&message.from[..]);
+        let is_disclosed = message.seq != 0
+            && user.queue.is_delivered(message.seq)
+            && (watermark.is_some_and(|it| message.message_ref.seq <= it.1)
+                || !consent::is_stranger(ctx, user.id, UserRef::new(&message.from))?);
+        match is_disclosed {
+            true => disclosed.push(message),
+            false => expired.push(message),
+        }
+    }
+    expired.sort_by_key(|it| it.message_ref.seq);
+    let mut expired_refs: BTreeMap<(&str, u32), Vec<Range>> = BTreeMap::new();
+    for message in &expired {
+        let ranges = expired_refs
+            .entry((&message.from, message.device))
+            .or_default();
+        push_seq(ranges, message.message_ref.seq);
+    }
+    let item = |to, sender_device, status: Status, content| {
+        let receipt = Receipt {
+            peer: user.id.to_owned(),
+            status: status.into(),
+            incarnation: user.incarnation,
+            ..content
+        };
+        OutboxItem {
+            sender_device,
+            ..outbox::item(to, Content::Receipt(receipt))
+        }
+    };
+    // An *expired* receipt must precede any watermark that covers the same messages.
+    let mut items = Vec::new();
+    for ((to, device), ranges) in expired_refs {
+        items.push(item(
+            to,
+            device,
+            Status::Expired,
+            Receipt {
+                ranges,
+                ..Receipt::default()
+            },
+        ));
+    }
+    for (to, (status, up_to_seq, device)) in report.watermarks {
+        let mut lost = refs::lost(ctx, user, UserRef::new(to));
+        lost.retain(|range| range.first <= up_to_seq);
+        items.push(item(
+            to,
+            device,
+            status,
+            Receipt {
+                up_to_seq,
+                lost,
+                ..Receipt::default()
+            },
+        ));
+    }
+    items.extend(report.group_receipts);
+    if outbox::enqueue_receipts(ctx, items)?.is_outbox_full() {
+        return Ok(Admission::OutboxFull);
+    }
+    for message in expired {
+        dedup::mark_expired(ctx, user.id, message)?;
+    }
+    for message in disclosed {
+        dedup::mark_disclosed(ctx, user.id, message)?;
+    }
+    withheld::remove(ctx, user, &settled);
+    Ok(Admission::Admitted)
 }
 
 /// Builds a receipt for each group, listing the messages that the member has received or will never
@@ -132,17 +220,15 @@ fn delivered_receipts<'k>(
 fn group_receipts_for<'k>(
     entries: impl Iterator<Item = &'k EntryHeader>,
     are_dropped: bool,
-) -> Vec<OutgoingReceipt> {
+) -> Vec<OutboxItem> {
     let mut receipts: BTreeMap<(&str, u64, u64), Vec<Range>> = BTreeMap::new();
-    for entry in entries.filter(|entry| entry.has_sender) {
-        if let Some(in_group) = &entry.in_group {
-            let key = (
-                &in_group.group[..],
-                in_group.message_ref.incarnation,
-                in_group.member,
-            );
-            push_seq(receipts.entry(key).or_default(), in_group.message_ref.seq);
-        }
+    for entry in entries.filter(|entry| entry.has_sender && !entry.group.is_empty()) {
+        let key = (
+            &entry.group[..],
+            entry.message_ref.incarnation,
+            entry.member,
+        );
+        push_seq(receipts.entry(key).or_default(), entry.message_ref.seq);
     }
     let outgoing = receipts
         .into_iter()
@@ -159,33 +245,9 @@ fn group_receipts_for<'k>(
                 dropped,
                 read: None,
             };
-            (group.to_owned(), Content::GroupReceipt(receipt))
+            outbox::item(group, Content::GroupReceipt(receipt))
         });
     outgoing.collect()
-}
-
-fn is_direct_message(entry: &EntryHeader) -> bool {
-    entry.has_sender && entry.in_group.is_none()
-}
-
-/// Builds an *expired* receipt for each sender, listing exactly these entries.
-fn expired_receipts<'k>(
-    user_id: UserRef<'_>,
-    user: &User,
-    entries: impl Iterator<Item = &'k EntryHeader>,
-) -> Vec<OutgoingReceipt> {
-    let mut ranges: BTreeMap<&str, Vec<Range>> = BTreeMap::new();
-    for entry in entries.filter(|entry| is_direct_message(entry)) {
-        push_seq(ranges.entry(&entry.from).or_default(), entry.seq);
-    }
-    let receipts = ranges.into_iter().map(|(sender, seqs)| {
-        let receipt = Receipt {
-            ranges: seqs,
-            ..outbox::receipt(user_id, user, Status::Expired)
-        };
-        (sender.to_owned(), Content::Receipt(receipt))
-    });
-    receipts.collect()
 }
 
 /// Appends a seq, which must be higher than every seq in `ranges`.

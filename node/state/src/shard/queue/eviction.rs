@@ -10,13 +10,14 @@
 //! sent yet, and the other devices see a skipped range. A queue is therefore full only if none of
 //! its entries has been acked.
 
-use roost_base::ids::{UserHash, UserRef};
+use roost_base::ids::UserHash;
 use roost_base::rate_limiters::FairShare;
 use roost_proto::storage::User;
-use roost_proto::v1::Code;
+use roost_proto::v1::{Code, Envelope};
 
 use super::{delivery_tracking, entries};
-use crate::shard::engine::apply_context::ApplyContext;
+use crate::rows::{self, View as _};
+use crate::shard::engine::context::{Account, Context};
 use crate::storage::Error;
 
 /// Maximum number of entries evicted to fit one message. If that does not free enough space, the
@@ -29,9 +30,9 @@ const EVICT_PAGE_ENTRIES_MAX: u64 = 64;
 /// Whether a queue can accept another entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Capacity {
-    /// The entry fits. `is_counted` is set if it counts toward its sender's share, which is the
-    /// case when more than an eighth of the queue is in use.
-    Available { is_counted: bool },
+    /// The entry fits. It counts toward the share of `holder` if more than an eighth of the queue
+    /// is in use.
+    Available { holder: Option<UserHash> },
     /// The entry does not fit yet, but a retry may succeed: entries are pending deletion, or the
     /// outbox is full.
     RetryLater,
@@ -53,7 +54,7 @@ pub(crate) enum Share {
 }
 
 impl Share {
-    pub(crate) fn holder(self) -> UserHash {
+    fn holder(self) -> UserHash {
         let (Self::Sender(holder) | Self::Receipts(holder) | Self::Reserved(holder)) = self;
         holder
     }
@@ -78,27 +79,28 @@ impl Share {
     }
 }
 
-/// Frees capacity for another entry, if possible. The caller stores `user`.
+/// Frees capacity for another entry, if possible.
 pub(crate) fn ensure_capacity(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
     share: Share,
     bytes: u64,
 ) -> Result<Capacity, Error> {
     if is_uncontended(ctx, user, bytes) {
-        return Ok(Capacity::Available { is_counted: false });
+        return Ok(Capacity::Available { holder: None });
     }
     let mut evicted_count = 0;
-    while let Some(code) = exceeded_limit(ctx, user_id, user, share, bytes)? {
-        if user.trimmed_seq < user.trimmable_seq || evicted_count >= EVICT_STEP_ENTRIES_MAX {
+    while let Some(code) = exceeded_limit(ctx, user, share, bytes)? {
+        if user.queue.trimmed_seq < user.queue.trimmable_seq
+            || evicted_count >= EVICT_STEP_ENTRIES_MAX
+        {
             return Ok(Capacity::RetryLater);
         }
-        let freed_count = if user.history_window.is_some() {
-            let count = move_to_history(ctx, user_id, user)?;
-            (count > 0 || user.history_seq >= user.delivered_seq).then_some(count)
+        let freed_count = if user.history.window.is_some() {
+            let count = move_to_history(ctx, user)?;
+            (count > 0 || user.history.seq >= user.queue.delivered_seq).then_some(count)
         } else {
-            evict(ctx, user_id, user)?
+            evict(ctx, user)?
         };
         match freed_count {
             Some(0) => return Ok(Capacity::Exhausted(code)),
@@ -106,49 +108,61 @@ pub(crate) fn ensure_capacity(
             None => return Ok(Capacity::RetryLater),
         }
     }
-    Ok(Capacity::Available { is_counted: true })
+    Ok(Capacity::Available {
+        holder: Some(share.holder()),
+    })
 }
 
 /// Like [`ensure_capacity`], for an entry that will not be resent. It may exceed the limits while
 /// other entries are being deleted. Any result but `Available` is final.
 pub(crate) fn ensure_capacity_without_retry(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
     share: Share,
     bytes: u64,
 ) -> Result<Capacity, Error> {
-    Ok(match ensure_capacity(ctx, user_id, user, share, bytes)? {
-        Capacity::RetryLater if may_overfill(ctx, user, bytes) => {
-            Capacity::Available { is_counted: true }
-        }
+    Ok(match ensure_capacity(ctx, user, share, bytes)? {
+        Capacity::RetryLater if may_overfill(ctx, user, bytes) => Capacity::Available {
+            holder: Some(share.holder()),
+        },
         capacity => capacity,
     })
 }
 
+/// The name under which moderators' deletions count toward a queue's limits.
+pub(crate) const MODERATOR: &str = "#moderator";
+
+/// Returns the part of a queue that a message from `sender` may use.
+pub(crate) fn share_of(ctx: &Context<'_>, message: &Envelope, sender: UserHash) -> Share {
+    match message.is_moderation {
+        true => Share::Reserved(ctx.secret.user_hash(MODERATOR)),
+        false => Share::Sender(sender),
+    }
+}
+
 /// Whether queue usage is low enough that a new entry does not need to be charged to its holder's
 /// share.
-pub(crate) fn is_uncontended(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
+pub(crate) fn is_uncontended(ctx: &Context<'_>, user: &User, bytes: u64) -> bool {
     let (entries, total_bytes) = queue_limits(ctx, user);
     entries.is_uncontended(1) && total_bytes.is_uncontended(bytes)
 }
 
 /// Whether another entry fits without evicting others.
-pub(crate) fn has_capacity(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
+pub(crate) fn has_capacity(ctx: &Context<'_>, user: &User, bytes: u64) -> bool {
     let (entries, total_bytes) = queue_limits(ctx, user);
     entries.has_capacity(1) && total_bytes.has_capacity(bytes)
 }
 
 /// Whether a notice caused by another user fits. These notices must leave half of the queue free,
 /// because strangers can trigger any number of them without being charged.
-pub(crate) fn is_half_free(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
+pub(crate) fn is_half_free(ctx: &Context<'_>, user: &User, bytes: u64) -> bool {
     let (entries, total_bytes) = queue_limits(ctx, user);
-    entries.allows(user.entries, 1) && total_bytes.allows(user.bytes, bytes)
+    entries.allows(user.queue.entries, 1) && total_bytes.allows(user.queue.bytes, bytes)
 }
 
 /// Whether a message that will not be resent may exceed the queue's limits while entries are
 /// pending deletion. These messages may fill the queue to twice its limits.
-fn may_overfill(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
+fn may_overfill(ctx: &Context<'_>, user: &User, bytes: u64) -> bool {
     let doubled = |limit: FairShare| FairShare {
         max: limit.max.saturating_mul(2),
         ..limit
@@ -157,28 +171,29 @@ fn may_overfill(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
     doubled(entries).has_capacity(1) && doubled(total_bytes).has_capacity(bytes)
 }
 
-fn queue_limits(ctx: &ApplyContext<'_, '_>, user: &User) -> (FairShare, FairShare) {
+fn queue_limits(ctx: &Context<'_>, user: &User) -> (FairShare, FairShare) {
     let entries = FairShare {
         max: ctx.limits.queue_entries_max,
-        used: user.entries,
+        used: user.queue.entries,
     };
     let bytes = FairShare {
         max: ctx.limits.queue_bytes_max,
-        used: user.bytes,
+        used: user.queue.bytes,
     };
     (entries, bytes)
 }
 
 /// Returns the reason why another entry does not fit, or `None` if it does.
 fn exceeded_limit(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &User,
+    ctx: &mut Context<'_>,
+    user: &Account<'_>,
     share: Share,
     bytes: u64,
 ) -> Result<Option<Code>, Error> {
     let (entries, total_bytes) = queue_limits(ctx, user);
-    let held = entries::load_share(ctx, user_id, share.holder())?;
+    let held = ctx
+        .txn
+        .get_or_default(rows::QueueShare, (user.id, share.holder()))?;
     let codes = [
         share.check(entries, held.entries, 1),
         share.check(total_bytes, held.bytes, bytes),
@@ -189,80 +204,71 @@ fn exceeded_limit(
 
 /// Deletes one page of the oldest entries that any device has acked, and returns their count.
 /// Returns `None` if the receipts do not fit in the outbox.
-fn evict(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
-) -> Result<Option<usize>, Error> {
+fn evict(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<Option<usize>, Error> {
     // A history can be full with a few large entries, and one page must not empty it.
     let entry_count = user
-        .history_window
-        .map_or(ctx.limits.queue_entries_max, |_| user.history_entries);
+        .history
+        .window
+        .map_or(ctx.limits.queue_entries_max, |_| user.history.entries);
     let page_size = (entry_count / 64).clamp(1, EVICT_PAGE_ENTRIES_MAX) as usize;
     let oldest = entries::load_headers(
         ctx,
-        user_id,
-        user.trimmable_seq + 1,
-        user.delivered_seq,
+        user.id,
+        user.queue.trimmable_seq + 1,
+        user.queue.delivered_seq,
         page_size,
     )?;
     let Some(last) = oldest.last().map(|entry| entry.seq) else {
         return Ok(Some(0));
     };
-    if delivery_tracking::report_removed(ctx, user_id, user, &oldest)?.is_outbox_full() {
+    if delivery_tracking::report_removed(ctx, user, &oldest, Vec::new())?.is_outbox_full() {
         return Ok(None);
     }
-    entries::remove(ctx, user_id, user, &oldest)?;
-    (user.trimmable_seq, user.trimmed_seq) = (last, last);
-    user.missed_seq = user.missed_seq.max(last);
-    user.receipts_issued_seq = user.receipts_issued_seq.max(last);
+    entries::remove(ctx, user, &oldest)?;
+    (user.queue.trimmable_seq, user.queue.trimmed_seq) = (last, last);
+    user.queue.missed_seq = user.queue.missed_seq.max(last);
+    user.queue.receipts_issued_seq = user.queue.receipts_issued_seq.max(last);
     let is_missed = |seq| user.devices.iter().any(|device| device.cursor_seq < seq);
     ctx.effects.evicted_entries +=
         oldest.iter().filter(|entry| is_missed(entry.seq)).count() as u64;
-    ctx.wake(user_id);
+    ctx.wake(user.id);
     Ok(Some(oldest.len()))
 }
 
 /// Moves a bounded number of delivered entries from the queue's quota to the history's quota, and
-/// evicts the oldest entries if that is exceeded. Returns the number of moved entries. The caller
-/// stores `user`.
+/// evicts the oldest entries if that is exceeded. Returns the number of moved entries.
 pub(crate) fn move_to_history(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
 ) -> Result<usize, Error> {
-    if user.history_window.is_none() || user.history_seq >= user.receipts_issued_seq {
+    if user.history.window.is_none() || user.history.seq >= user.queue.receipts_issued_seq {
         return Ok(0);
     }
-    let first = user.history_seq.max(user.trimmed_seq) + 1;
-    let last = user.receipts_issued_seq;
-    let delivered = entries::load_headers(ctx, user_id, first, last, EVICT_STEP_ENTRIES_MAX)?;
-    entries::release_quota(ctx, user_id, user, &delivered)?;
+    let first = user.history.seq.max(user.queue.trimmed_seq) + 1;
+    let last = user.queue.receipts_issued_seq;
+    let delivered = entries::load_headers(ctx, user.id, first, last, EVICT_STEP_ENTRIES_MAX)?;
+    entries::release_quota(ctx, user, &delivered)?;
     for entry in &delivered {
-        user.history_entries += 1;
-        user.history_bytes += entry.bytes;
+        user.history.entries += 1;
+        user.history.bytes += entry.bytes;
         ctx.applied.history_bytes += entry.bytes;
     }
-    user.history_seq = match delivered.last() {
+    user.history.seq = match delivered.last() {
         Some(entry) if delivered.len() == EVICT_STEP_ENTRIES_MAX => entry.seq,
         _ => last,
     };
-    evict_excess_history(ctx, user_id, user)?;
+    evict_excess_history(ctx, user)?;
     Ok(delivered.len())
 }
 
-fn evict_excess_history(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
-) -> Result<(), Error> {
+fn evict_excess_history(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<(), Error> {
     let mut evicted_count = 0;
-    while (user.history_entries > ctx.limits.queue_entries_max
-        || user.history_bytes > ctx.limits.queue_bytes_max)
-        && user.trimmed_seq == user.trimmable_seq
+    while (user.history.entries > ctx.limits.queue_entries_max
+        || user.history.bytes > ctx.limits.queue_bytes_max)
+        && user.queue.trimmed_seq == user.queue.trimmable_seq
         && evicted_count < EVICT_STEP_ENTRIES_MAX
     {
-        match evict(ctx, user_id, user)? {
+        match evict(ctx, user)? {
             Some(0) | None => break,
             Some(count) => evicted_count += count,
         }

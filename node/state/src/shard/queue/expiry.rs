@@ -4,12 +4,12 @@
 //! and stores its progress in the user's row.
 
 use roost_base::ids::UserRef;
-use roost_proto::storage::{Expire, Outcome, User};
+use roost_proto::storage::Expire;
 
-use super::entries::EntryHeader;
-use super::{acks, cleanup_schedule, delivery_tracking, entries, history, receipt_inbox};
-use crate::shard::engine::apply_context::ApplyContext;
-use crate::shard::engine::rejection::{done, partly_done};
+use super::entries::{self, EntryHeader};
+use super::{acks, cleanup_schedule, delivery_tracking, history, receipt_inbox, withheld};
+use crate::shard::engine::context::{Account, Context};
+use crate::shard::engine::rejection::{Handled, done, partly_done};
 use crate::shard::engine::results::Progress;
 use crate::storage::Error;
 
@@ -25,7 +25,7 @@ pub(crate) const EXPIRY_RETRY_DELAY_MS: u64 = 10_000;
 const MISSED_TTL_MIN_MS: u64 = 60 * 60 * 1_000;
 
 /// Deletes expired entries from the given users' queues, in order, up to the limit for one step.
-pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, expire: &Expire) -> Result<Outcome, Error> {
+pub(crate) fn expire(ctx: &mut Context<'_>, expire: &Expire) -> Handled {
     let mut budget = EXPIRE_STEP_ENTRIES_MAX;
     let mut has_more = false;
     for user_id in &expire.users {
@@ -40,7 +40,7 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, expire: &Expire) -> Result<
 
 /// Continues the pass over one user's queue. Returns `More` if entries remain to be scanned.
 fn continue_pass(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &mut Context<'_>,
     user_id: UserRef<'_>,
     budget: &mut usize,
 ) -> Result<Progress, Error> {
@@ -49,69 +49,81 @@ fn continue_pass(
     if !ctx.owns(user_id) {
         return Ok(Progress::Done);
     }
-    let Some(mut user) = ctx.txn.user(user_id)?.filter(|user| !user.removed) else {
+    let Some(mut user) = ctx.account(user_id)? else {
         return Ok(Progress::Done);
     };
-    if user.expiry_due_ms == 0 || user.expiry_due_ms > ctx.now() {
+    if user.cleanup.expiry_due_ms == 0 || user.cleanup.expiry_due_ms > ctx.now() {
         return Ok(Progress::Done);
     }
-    let first = user.expiry_scan_seq.max(user.trimmable_seq) + 1;
+    let first = user.cleanup.expiry_scan_seq.max(user.queue.trimmable_seq) + 1;
     // Scan at least one entry. Otherwise the user on whom the budget runs out would make no
     // progress.
     let max = (*budget).max(1);
-    let scanned_entries = entries::load_headers(ctx, user_id, first, user.next_seq, max)?;
+    let scanned_entries = entries::load_headers(ctx, user_id, first, user.queue.next_seq, max)?;
     *budget -= scanned_entries.len().min(*budget);
     let is_complete = scanned_entries.len() < max;
     let last_seq = scanned_entries
         .last()
-        .map_or(user.expiry_scan_seq, |entry| entry.seq);
-    let now = ctx.now();
+        .map_or(user.cleanup.expiry_scan_seq, |entry| entry.seq);
+    let cutoff_ms = cleanup_schedule::expiry_cutoff_ms(ctx);
     // An acked entry is retained until its *delivered* receipt can be sent.
     let is_unreported = |entry: &EntryHeader| {
         entry.has_sender
-            && entry.seq > user.receipts_issued_seq
-            && delivery_tracking::is_delivered(&user, entry.seq)
+            && entry.seq > user.queue.receipts_issued_seq
+            && user.queue.is_delivered(entry.seq)
     };
     let (expired_entries, retained_entries): (Vec<_>, Vec<_>) = scanned_entries
         .into_iter()
-        .partition(|entry| entry.expires_ms <= now && !is_unreported(entry));
-    if delivery_tracking::report_removed(ctx, user_id, &user, &expired_entries)?.is_outbox_full() {
+        .partition(|entry| entry.expires_ms <= cutoff_ms && !is_unreported(entry));
+    let withheld = withheld::load(ctx, &user, None)?;
+    *budget -= withheld.len().min(*budget);
+    let (withheld, still_withheld): (Vec<_>, Vec<_>) = withheld
+        .into_iter()
+        .partition(|it| it.expires_ms <= cutoff_ms);
+    if delivery_tracking::report_removed(ctx, &mut user, &expired_entries, withheld)?
+        .is_outbox_full()
+    {
         // Postpone this user so that a full outbox does not block the following users.
-        let retry_ms = now.saturating_add(EXPIRY_RETRY_DELAY_MS);
-        cleanup_schedule::set_expiry(ctx, user_id, &mut user, retry_ms);
-        ctx.txn.put_user(user_id, user);
+        let retry_ms = ctx.now().saturating_add(EXPIRY_RETRY_DELAY_MS);
+        cleanup_schedule::set_expiry(ctx, &mut user, retry_ms);
         return Ok(Progress::Done);
     }
-    user.expiry_scan_seq = last_seq;
-    if let Some(window) = &mut user.history_window {
+    user.cleanup.expiry_scan_seq = last_seq;
+    if let Some(window) = &mut user.history.window {
         let old_entries = retained_entries
             .iter()
             .take_while(|entry| history::is_outside_window(ctx, entry.accepted_ms));
         window.released_seq =
             old_entries.fold(window.released_seq, |seq, entry| seq.max(entry.seq));
     }
-    record_next_due(ctx, user_id, &mut user, &retained_entries);
+    for entry in &retained_entries {
+        let due_ms = entry_due_ms(ctx, &user, entry);
+        user.cleanup.lower_next_pass(due_ms);
+    }
+    for message in &still_withheld {
+        user.cleanup.lower_next_pass(message.expires_ms);
+    }
     if let Some(last) = expired_entries.last() {
-        user.expired_seq = user.expired_seq.max(last.seq);
+        user.queue.expired_seq = user.queue.expired_seq.max(last.seq);
         let last_missed = expired_entries
             .iter()
             .rfind(|entry| entry.expires_ms - entry.accepted_ms >= MISSED_TTL_MIN_MS);
-        user.missed_seq = user
+        user.queue.missed_seq = user
+            .queue
             .missed_seq
             .max(last_missed.map_or(0, |entry| entry.seq));
-        entries::remove(ctx, user_id, &mut user, &expired_entries)?;
-        advance_head(ctx, user_id, &mut user)?;
-        acks::trim_and_report(ctx, user_id, &mut user)?;
+        entries::remove(ctx, &mut user, &expired_entries)?;
+        advance_head(ctx, &mut user)?;
+        acks::trim_and_report(ctx, &mut user)?;
         ctx.wake(user_id);
     }
-    if user.history_window.is_some() {
-        acks::trim_and_report(ctx, user_id, &mut user)?;
-        acks::remove_copies(ctx, user_id, &mut user, first)?;
+    if user.history.window.is_some() {
+        acks::trim_and_report(ctx, &mut user)?;
+        acks::remove_copies(ctx, &mut user, first)?;
     }
     if is_complete {
-        finish_pass(ctx, user_id, &mut user)?;
+        finish_pass(ctx, &mut user)?;
     }
-    ctx.txn.put_user(user_id, user);
     Ok(if is_complete {
         Progress::Done
     } else {
@@ -119,83 +131,59 @@ fn continue_pass(
     })
 }
 
-/// Lowers the time of the next pass to the earliest time at which one of these entries is due.
-fn record_next_due(
-    ctx: &ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
-    retained_entries: &[EntryHeader],
-) {
-    for entry in retained_entries {
-        let due_ms = if entry.expires_ms <= ctx.now() {
-            ctx.now().saturating_add(EXPIRY_RETRY_DELAY_MS)
-        } else {
-            entry_due_ms(ctx, user_id, user, entry)
-        };
-        user.expiry_next_ms = match user.expiry_next_ms {
-            0 => due_ms,
-            next_ms => next_ms.min(due_ms),
-        };
+/// Returns the time at which the expiry pass must next read an entry that it retains.
+fn entry_due_ms(ctx: &Context<'_>, user: &Account<'_>, entry: &EntryHeader) -> u64 {
+    if entry.expires_ms <= cleanup_schedule::expiry_cutoff_ms(ctx) {
+        return ctx.now().saturating_add(EXPIRY_RETRY_DELAY_MS);
     }
-}
-
-/// Returns the time at which the expiry pass must next read an entry that has not expired.
-fn entry_due_ms(
-    ctx: &ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &User,
-    entry: &EntryHeader,
-) -> u64 {
     // If the window is as long as the default time to live, all entries expire inside it. They
     // share the regular passes instead of causing one each.
     let is_long_lived = entry.expires_ms - entry.accepted_ms > ctx.limits.history_ms / 2;
-    let expiry_due_ms = if entry.seq <= user.history_seq && is_long_lived {
-        history::next_pass_ms(ctx, user_id, entry.expires_ms)
+    let expiry_due_ms = if entry.seq <= user.history.seq && is_long_lived {
+        history::next_pass_ms(ctx, user.id, entry.expires_ms)
     } else {
         entry.expires_ms
     };
-    if entry.seq > history::released_seq(user) {
-        expiry_due_ms.min(history::release_due_ms(ctx, user_id, entry.accepted_ms))
+    if entry.seq > user.history.released_seq() {
+        expiry_due_ms.min(history::release_due_ms(ctx, user.id, entry.accepted_ms))
     } else {
         expiry_due_ms
     }
 }
 
 /// Advances `trimmable_seq` past the expired entries at the head of the queue.
-fn advance_head(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
-) -> Result<(), Error> {
-    let head = entries::load_headers(ctx, user_id, user.trimmable_seq + 1, user.next_seq, 1)?;
-    let head_seq = head.first().map_or(user.next_seq, |entry| entry.seq);
-    let is_trimmed = user.trimmed_seq == user.trimmable_seq;
-    user.trimmable_seq = head_seq - 1;
+fn advance_head(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<(), Error> {
+    let head = entries::load_headers(
+        ctx,
+        user.id,
+        user.queue.trimmable_seq + 1,
+        user.queue.next_seq,
+        1,
+    )?;
+    let head_seq = head.first().map_or(user.queue.next_seq, |entry| entry.seq);
+    let is_trimmed = user.queue.trimmed_seq == user.queue.trimmable_seq;
+    user.queue.trimmable_seq = head_seq - 1;
     if is_trimmed {
-        user.trimmed_seq = user.trimmable_seq;
+        user.queue.trimmed_seq = user.queue.trimmable_seq;
     }
     Ok(())
 }
 
-fn finish_pass(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
-) -> Result<(), Error> {
-    let next_ms = user.expiry_next_ms;
-    cleanup_schedule::clear_expiry(ctx, user_id, user);
+fn finish_pass(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<(), Error> {
+    let next_ms = user.cleanup.expiry_next_ms;
+    cleanup_schedule::clear_expiry(ctx, user);
     // `next_ms` is 0 if the pass did not retain any entries. In that case, all remaining rows are
     // already pending deletion.
     if next_ms != 0 {
-        cleanup_schedule::schedule_expiry(ctx, user_id, user, next_ms);
+        cleanup_schedule::schedule_expiry(ctx, user, next_ms);
     }
-    if user.history_window.is_none() {
+    if user.history.window.is_none() {
         return Ok(());
     }
-    if !history::is_enabled(ctx, user_id, user) {
-        user.history_window = None;
-        acks::trim_and_report(ctx, user_id, user)?;
+    if !history::is_enabled(ctx, user) {
+        user.history.window = None;
+        acks::trim_and_report(ctx, user)?;
     }
-    receipt_inbox::advance_history_window(ctx, user_id, user)?;
-    receipt_inbox::start_trim(ctx, user_id, user)
+    receipt_inbox::advance_history_window(ctx, user)?;
+    receipt_inbox::start_trim(ctx, user)
 }

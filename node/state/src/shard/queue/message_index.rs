@@ -1,71 +1,61 @@
 //! Index from message refs to queue entries, so that an edit or deletion can find the text of a
 //! queued message.
 //!
-//! Users identify a message by its message ref within the conversation. For a direct message to the
-//! queue's owner, the ref is the entry's seq. Group messages and sent copies get their refs from
-//! the group or the recipient, so their entries need an index row. The latest edit of a message
-//! also has an index row, keyed by the ref of the edited message.
+//! A direct message to the queue's owner needs no index row if its ref is the time at which it was
+//! accepted, because the queue is ordered by that time. Other messages need one. The latest edit of
+//! a message also has an index row, keyed by the ref of the edited message.
 
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::{UserHash, UserId, UserRef};
-use roost_proto::storage::Number;
-use roost_proto::v1::{Envelope, Relation};
+use roost_proto::storage::Entry;
+use roost_proto::v1::{Cursor, Envelope, Relation};
 
-use crate::shard::engine::apply_context::ApplyContext;
+use crate::rows::{self, View as _};
+use crate::shard::engine::context::Context;
 use crate::storage::Error;
-use crate::storage::keys::Key;
+use crate::time::REFS_PER_MS;
 
-/// The message refs under which an entry is indexed, each as a scope and a seq.
-#[derive(Debug)]
-pub(crate) struct IndexRefs {
-    /// The message's own ref, or `None` if that is the entry's seq.
-    own_ref: Option<(UserHash, u64)>,
-    /// The ref of the message that the entry edits.
-    edited_ref: Option<(UserHash, u64)>,
+/// The scope and seq of the refs under which an entry is indexed: its own, and the one that it
+/// edits. Most entries have neither.
+pub(crate) type IndexKeys = [Option<(UserHash, u64)>; 2];
+
+/// Returns the refs under which an entry is indexed.
+pub(crate) fn keys(secret: &ClusterSecret, entry: &Entry) -> IndexKeys {
+    // Notices cannot be edited or deleted.
+    let Some(message) = entry.envelope.as_ref().filter(|it| !it.from.is_empty()) else {
+        return [None, None];
+    };
+    let is_direct = message.group.is_empty() && message.to.is_empty();
+    let own_ref = message
+        .message_ref
+        .filter(|it| !is_direct || it.seq / REFS_PER_MS != entry.accepted_ms);
+    [
+        own_ref.map(|it| (own_scope(secret, message), it.seq)),
+        edited_ref(message).map(|it| (target_scope(secret, message), it.seq)),
+    ]
 }
 
-impl IndexRefs {
-    /// Returns `None` if the entry does not need an index row, which is the common case.
-    pub(crate) fn from_envelope(secret: &ClusterSecret, envelope: &Envelope) -> Option<Self> {
-        let has_foreign_ref = !(envelope.group.is_empty() && envelope.to.is_empty());
-        // Group notices cannot be edited or deleted.
-        let own_ref = envelope
-            .message_ref
-            .filter(|_| has_foreign_ref && !envelope.from.is_empty());
-        let relates_to = envelope.relates_to.as_deref();
-        let edit_target = relates_to.filter(|relates_to| relates_to.relation() == Relation::Edit);
-        let refs = Self {
-            own_ref: own_ref.map(|message_ref| (own_scope(secret, envelope), message_ref.seq)),
-            edited_ref: edit_target.map(|relates_to| {
-                (
-                    target_scope(secret, envelope),
-                    relates_to.message_ref.unwrap_or_default().seq,
-                )
-            }),
-        };
-        (refs.own_ref.is_some() || refs.edited_ref.is_some()).then_some(refs)
-    }
+/// Returns the ref of the message that `message` edits, if it is an edit.
+pub(crate) fn edited_ref(message: &Envelope) -> Option<Cursor> {
+    let edit = message
+        .relates_to
+        .as_ref()
+        .filter(|it| it.relation() == Relation::Edit);
+    edit.map(|edit| edit.message_ref.unwrap_or_default())
 }
 
 /// Indexes a new entry.
 pub(crate) fn insert(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     user_id: UserRef<'_>,
     seq: u64,
-    envelope: &Envelope,
+    entry: &Entry,
 ) -> Result<(), Error> {
-    let Some(refs) = IndexRefs::from_envelope(ctx.secret, envelope) else {
-        return Ok(());
-    };
-    let prefix = ctx.prefix();
-    let row = Number { number: seq };
-    if let Some((conversation, message_ref)) = refs.own_ref {
-        let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, false);
-        ctx.txn.put_short_lived_row(&key, &row)?;
-    }
-    if let Some((conversation, message_ref)) = refs.edited_ref {
-        let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, true);
-        ctx.txn.put_row(&key, &row);
+    for (key, is_edit) in keys(ctx.secret, entry).into_iter().zip([false, true]) {
+        if let Some((scope, ref_seq)) = key {
+            let key = (user_id, scope, ref_seq, is_edit);
+            ctx.txn.modify_or_default(rows::MessageIndex, key)?.number = seq;
+        }
     }
     Ok(())
 }
@@ -73,21 +63,22 @@ pub(crate) fn insert(
 /// Removes a deleted entry from the index. An edit's row may already have been overwritten by a
 /// later edit.
 pub(crate) fn remove(
-    ctx: &mut ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     user_id: UserRef<'_>,
     seq: u64,
-    refs: &IndexRefs,
+    [own, edited]: IndexKeys,
 ) -> Result<(), Error> {
-    let prefix = ctx.prefix();
-    if let Some((conversation, message_ref)) = refs.own_ref {
-        let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, false);
-        ctx.txn.delete_row(&key);
+    if let Some((scope, ref_seq)) = own {
+        ctx.txn
+            .delete(rows::MessageIndex, (user_id, scope, ref_seq, false));
     }
-    if let Some((conversation, message_ref)) = refs.edited_ref {
-        let key = Key::MessageIndex(prefix, user_id, conversation, message_ref, true);
-        if ctx.txn.row(&key)? == Some(Number { number: seq }) {
-            ctx.txn.delete_row(&key);
-        }
+    if let Some((scope, ref_seq)) = edited
+        && let Some(row) = ctx
+            .txn
+            .modify(rows::MessageIndex, (user_id, scope, ref_seq, true))?
+        && row.number == seq
+    {
+        row.delete();
     }
     Ok(())
 }
@@ -96,7 +87,7 @@ pub(crate) fn remove(
 /// the message itself, if it is indexed, and its latest edit. Earlier edits have already been
 /// redacted.
 pub(crate) fn find(
-    ctx: &ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     user_id: UserRef<'_>,
     envelope: &Envelope,
     message_ref: u64,
@@ -104,8 +95,10 @@ pub(crate) fn find(
     let conversation = target_scope(ctx.secret, envelope);
     let mut seqs = Vec::new();
     for is_edit in [false, true] {
-        let key = Key::MessageIndex(ctx.prefix(), user_id, conversation, message_ref, is_edit);
-        let row: Option<Number> = ctx.txn.row(&key)?;
+        let row = ctx.txn.get(
+            rows::MessageIndex,
+            (user_id, conversation, message_ref, is_edit),
+        )?;
         seqs.extend(row.map(|row| row.number));
     }
     Ok(seqs)
@@ -119,15 +112,15 @@ pub(crate) fn conversation_hash(secret: &ClusterSecret, envelope: &Envelope) -> 
     let name = [group, to].into_iter().find(|name| !name.is_empty());
     let mut hash = secret.user_hash(name.unwrap_or(from));
     if !to.is_empty() && !UserId::is_group(to) {
-        // The refs of sent messages come from the peer's queue, so they must be kept separate from
+        // The refs of sent messages come from the peer's shard, so they must be kept separate from
         // the refs of received messages.
         hash.0.reverse();
     }
     hash
 }
 
-/// Returns the hash within which the seq of a message's ref is unique. Seqs restart when the
-/// recipient's account is recreated, so it covers the ref's incarnation.
+/// Returns the hash within which the seq of a message's ref is unique. It covers the ref's
+/// incarnation, because a group's seqs restart when it is created again.
 pub(crate) fn own_scope(secret: &ClusterSecret, envelope: &Envelope) -> UserHash {
     scope(
         secret,

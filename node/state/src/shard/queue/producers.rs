@@ -4,7 +4,7 @@
 use roost_proto::storage::{Producer, SendItem};
 use roost_proto::v1::{Code, Error as Rejection};
 
-use crate::shard::engine::apply_context::ApplyContext;
+use crate::shard::engine::context::Context;
 use crate::shard::engine::rejection::rejection;
 
 /// Returns the next position expected from the item's producer, or `None` if the producer is
@@ -43,7 +43,7 @@ pub(crate) fn check_position(producers: &[Producer], item: &SendItem) -> Result<
 }
 
 /// Consumes the item's position. A new producer may evict the least recently used one.
-pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>, item: &SendItem) {
+pub(crate) fn advance(ctx: &Context<'_>, producers: &mut Vec<Producer>, item: &SendItem) {
     let updated = Producer {
         producer_id: item.producer_id,
         next_position: item.position.saturating_add(1),
@@ -66,14 +66,4 @@ pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>,
         producers.remove(index);
     }
     producers.push(updated);
-}
-
-/// Removes producers that have been idle for longer than the dedup window. Returns false if there
-/// were none.
-pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>) -> bool {
-    let now = ctx.now();
-    let window = ctx.limits.dedup_window_ms;
-    let old_len = producers.len();
-    producers.retain(|producer| producer.used_ms.saturating_add(window) >= now);
-    old_len != producers.len()
 }

@@ -8,25 +8,21 @@
 //!
 //! If a device never acknowledges receipts, the oldest rows are dropped when the quota is reached
 //! or when they exceed the maximum message lifetime. The device is then notified that it missed
-//! everything up to `User.dropped_revision`, and queries the status of its pending messages by id.
-//! The number of stored receipts is therefore bounded, but a receipt is never lost silently.
+//! everything up to `ReceiptInbox.dropped_revision`, and queries the status of its pending messages
+//! by id. The number of stored receipts is therefore bounded, but a receipt is never lost silently.
 
 use std::ops::Range;
 
-use roost_base::ids::{UserId, UserRef};
-use roost_proto::storage::{Number, Outcome, ReceiptAck, ReceiptRow, User};
-use roost_proto::v1::service_event::Event;
-use roost_proto::v1::{Code, Receipt};
+use roost_base::ids::{UserHash, UserRef};
+use roost_proto::storage::{Number, ReceiptAck, ReceiptRow, User};
+use roost_proto::v1::{Receipt, Status};
 
 use super::{cleanup_schedule, history};
-use crate::shard::accounts::{devices, service_events};
-use crate::shard::engine::apply_context::{ApplyContext, subtract};
-use crate::shard::engine::numbered_rows;
+use crate::rows::{self, View as _};
+use crate::shard::engine::context::{Account, Context, subtract};
 use crate::shard::engine::outbox::is_watermark;
-use crate::shard::engine::rejection::{done, rejected};
-use crate::shard::engine::results::{Disposition, Progress, Update};
+use crate::shard::engine::results::{Progress, Update};
 use crate::storage::Error;
-use crate::storage::keys::Key;
 
 /// Maximum number of receipt rows that one command deletes.
 const TRIM_STEP_ROWS_MAX: usize = 1024;
@@ -39,18 +35,16 @@ const EVICT_BATCH_ROWS: usize = 32;
 const EVICT_ROWS_MAX: usize = 4096;
 
 /// Advances a device's receipt revision and deletes the rows that every device has acknowledged.
-pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Outcome, Error> {
-    let user_id = UserRef::new(&ack.user);
-    let Some((mut user, index)) = ctx.device(user_id, ack.device)? else {
-        return Ok(rejected(Code::Unauthenticated, "no such device"));
+pub(crate) fn ack(ctx: &mut Context<'_>, ack: &ReceiptAck) -> Result<(), Error> {
+    let Some((mut user, index)) = ctx.device(UserRef::new(&ack.user), ack.device)? else {
+        return Ok(());
     };
-    if ack.revision >= user.next_revision {
-        return Ok(rejected(Code::BadCursor, "no such receipt revision"));
+    if !(user.devices[index].receipt_revision + 1..user.receipts.next_revision)
+        .contains(&ack.revision)
+    {
+        return Ok(());
     }
-    if ack.revision <= user.devices[index].receipt_revision {
-        return Ok(done());
-    }
-    let trimmed_revision = if user.trimming {
+    let trimmed_revision = if user.cleanup.trimming {
         // A trim is still in progress, so rows that all devices acknowledged earlier might still
         // exist.
         0
@@ -58,132 +52,109 @@ pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &ReceiptAck) -> Result<Ou
         trimmable_revision(&user).unwrap_or_default()
     };
     user.devices[index].receipt_revision = ack.revision;
-    if trim_from(ctx, user_id, &mut user, trimmed_revision)? == Progress::More {
-        cleanup_schedule::schedule_trim(ctx, user_id, &mut user);
+    if trim_from(ctx, &mut user, trimmed_revision)? == Progress::More {
+        cleanup_schedule::schedule_trim(ctx, &mut user);
     }
-    ctx.txn.put_user(user_id, user);
-    Ok(done())
+    Ok(())
 }
 
 /// Moves the history window past a bounded number of old receipts, and schedules the pass that
-/// continues. The caller stores `user`.
+/// continues.
 pub(crate) fn advance_history_window(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
 ) -> Result<(), Error> {
-    let Some(mut window) = user.history_window else {
+    let Some(mut window) = user.history.window else {
         return Ok(());
     };
-    let revisions = window.released_revision + 1..user.next_revision;
-    let rows = load_rows(ctx, user_id, revisions, TRIM_STEP_ROWS_MAX + 1)?;
+    let revisions = window.released_revision + 1..user.receipts.next_revision;
+    let rows = load_rows(ctx, user.id, revisions, TRIM_STEP_ROWS_MAX + 1)?;
     for (index, (revision, row)) in rows.into_iter().enumerate() {
         if index == TRIM_STEP_ROWS_MAX || !history::is_outside_window(ctx, row.written_ms) {
-            let due_ms = history::release_due_ms(ctx, user_id, row.written_ms);
-            cleanup_schedule::schedule_expiry(ctx, user_id, user, due_ms);
+            let due_ms = history::release_due_ms(ctx, user.id, row.written_ms);
+            cleanup_schedule::schedule_expiry(ctx, user, due_ms);
             break;
         }
         window.released_revision = revision;
     }
-    user.history_window = Some(window);
+    user.history.window = Some(window);
     Ok(())
 }
 
-/// Starts deleting the rows that every device has acknowledged. The caller stores `user`.
-pub(crate) fn start_trim(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
-) -> Result<(), Error> {
-    if trim(ctx, user_id, user)? == Progress::More {
-        cleanup_schedule::schedule_trim(ctx, user_id, user);
+/// Starts deleting the rows that every device has acknowledged.
+pub(crate) fn start_trim(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<(), Error> {
+    if trim(ctx, user)? == Progress::More {
+        cleanup_schedule::schedule_trim(ctx, user);
     }
     Ok(())
 }
 
 /// Deletes a bounded number of rows that every device has acknowledged or that belong to a removed
 /// account. Returns `Done` if no such rows remain.
-pub(crate) fn trim(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
-) -> Result<Progress, Error> {
-    trim_from(ctx, user_id, user, 0)
+pub(crate) fn trim(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<Progress, Error> {
+    trim_from(ctx, user, 0)
 }
 
-/// Stores a receipt from any shard's outbox for a user. Returns `Dropped` if the user does not
-/// exist.
+/// Stores a receipt under the next revision, and returns it. Returns `None` for a watermark that
+/// does not advance.
 pub(crate) fn merge(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    receipt: &Receipt,
-) -> Result<Disposition, Error> {
-    if !ctx.owns(user_id) || !UserId::is_valid(&receipt.peer) {
-        return Ok(Disposition::Dropped);
-    }
-    let Some(mut user) = ctx.txn.user(user_id)?.filter(|user| !user.removed) else {
-        return Ok(Disposition::Dropped);
-    };
-    let revision = user.next_revision;
-    if devices::is_api_only(user_id, &user) {
-        // The revision distinguishes the events' ids.
-        user.next_revision += 1;
-        let receipt = || Receipt {
-            revision,
-            ..receipt.clone()
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
+    mut receipt: Receipt,
+) -> Result<Option<Receipt>, Error> {
+    receipt.revision = user.receipts.next_revision;
+    // Such an account only gets an event, whose id is the revision.
+    if !history::is_api_only(user) {
+        if replace_watermark(ctx, user, &receipt)? == Update::Skipped {
+            return Ok(None);
+        }
+        let bytes = receipt_bytes(&receipt);
+        evict_oldest(ctx, user, bytes)?;
+        history::retain_next(ctx, user);
+        user.receipts.add(bytes, ctx.now());
+        ctx.applied.receipt_bytes += bytes;
+        let row = ReceiptRow {
+            receipt: Some(receipt.clone()),
+            written_ms: ctx.now(),
         };
-        service_events::emit(ctx, user_id, &mut user, || Event::Receipt(receipt()))?;
-        ctx.txn.put_user(user_id, user);
-        return Ok(Disposition::Applied);
+        ctx.txn.put(rows::Receipt, (user.id, receipt.revision), row);
+        ctx.emit_receipt(user.id, receipt.clone());
     }
-    if replace_watermark(ctx, user_id, &mut user, receipt)? == Update::Skipped {
-        return Ok(Disposition::Applied);
-    }
-    evict_oldest(ctx, user_id, &mut user, receipt_bytes(receipt))?;
-    let receipt = Receipt {
-        revision,
-        ..receipt.clone()
-    };
-    let row = ReceiptRow {
-        receipt: Some(receipt.clone()),
-        written_ms: ctx.now(),
-    };
-    history::retain_next(ctx, user_id, &mut user);
-    add_usage(ctx, &mut user, &receipt);
-    let key = Key::Receipt(ctx.prefix(), user_id, revision);
-    ctx.txn.put_new_row(&key, &row);
-    user.next_revision += 1;
-    service_events::emit(ctx, user_id, &mut user, || Event::Receipt(receipt.clone()))?;
-    ctx.txn.put_user(user_id, user);
-    ctx.emit_receipt(user_id, receipt);
-    Ok(Disposition::Applied)
+    user.receipts.next_revision += 1;
+    Ok(Some(receipt))
 }
 
 /// Prepares for a new receipt: deletes the previous row of its watermark, if any, and indexes the
 /// receipt that is no longer the newest. Returns `Skipped` and writes nothing if the receipt is a
-/// watermark that does not advance. The caller stores `user`.
+/// watermark that does not advance.
 fn replace_watermark(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
     receipt: &Receipt,
 ) -> Result<Update, Error> {
-    if user.receipt_bytes == 0 {
+    if user.receipts.bytes == 0 {
         return Ok(Update::Applied);
     }
-    let index = index_key(ctx, user_id, receipt);
-    let mut newest = load_receipt(ctx, user_id, user.next_revision - 1)?;
+    let index = index_key(ctx, user.id, receipt);
+    let load = |revision| {
+        Ok::<_, Error>(
+            ctx.txn
+                .get_or_default(rows::Receipt, (user.id, revision))?
+                .receipt,
+        )
+    };
+    let mut newest = load(user.receipts.last_revision())?;
     let previous = match index {
         None => None,
         Some(_)
             if newest
                 .as_ref()
-                .is_some_and(|it| index_key(ctx, user_id, it) == index) =>
+                .is_some_and(|it| index_key(ctx, user.id, it) == index) =>
         {
             newest.take()
         }
-        Some(index) => match ctx.txn.row(&index)? {
-            Some(Number { number }) => load_receipt(ctx, user_id, number)?,
+        Some(index) => match ctx.txn.get(rows::ReceiptIndex, index)? {
+            Some(Number { number }) => load(number)?,
             None => None,
         },
     };
@@ -194,38 +165,26 @@ fn replace_watermark(
         // A receipt from an earlier incarnation refers to different messages, so its row is
         // retained until it is acknowledged.
         if receipt.incarnation == old.incarnation {
-            delete_receipt(ctx, user_id, user, old.revision, &old)?;
+            delete_receipt(ctx, user, old.revision, &old)?;
         }
     }
     if let Some(newest) = newest
-        && let Some(index) = index_key(ctx, user_id, &newest)
+        && let Some(index) = index_key(ctx, user.id, &newest)
     {
-        let number = newest.revision;
-        ctx.txn.put_short_lived_row(&index, &Number { number })?;
+        ctx.txn.modify_or_default(rows::ReceiptIndex, index)?.number = newest.revision;
     }
     Ok(Update::Applied)
 }
 
-fn load_receipt(
-    ctx: &ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    revision: u64,
-) -> Result<Option<Receipt>, Error> {
-    let row: Option<ReceiptRow> = ctx
-        .txn
-        .row(&Key::Receipt(ctx.prefix(), user_id, revision))?;
-    Ok(row.and_then(|row| row.receipt))
-}
-
 /// Returns the key of a watermark's index row, or `None` for other receipts.
 fn index_key<'k>(
-    ctx: &ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     user_id: UserRef<'k>,
     receipt: &Receipt,
-) -> Option<Key<'k>> {
+) -> Option<(UserRef<'k>, UserHash, Status)> {
     is_watermark(receipt).then(|| {
         let peer = ctx.user_hash(UserRef::new(&receipt.peer));
-        Key::ReceiptIndex(ctx.prefix(), user_id, peer, receipt.status())
+        (user_id, peer, receipt.status())
     })
 }
 
@@ -244,31 +203,24 @@ pub(crate) fn receipt_bytes(receipt: &Receipt) -> u64 {
 /// Like [`trim`], but skips the rows up to `trimmed_revision`, which are already deleted.
 /// Rescanning that range would iterate over all of its tombstones.
 fn trim_from(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
     trimmed_revision: u64,
 ) -> Result<Progress, Error> {
     let up_to = match trimmable_revision(user) {
         Some(revision) => revision,
-        None if user.removed => user.next_revision,
+        None if user.removed => user.receipts.next_revision,
         None => return Ok(Progress::Done),
     };
     let revisions = trimmed_revision.saturating_add(1)..up_to.saturating_add(1);
-    let rows = load_rows(ctx, user_id, revisions, TRIM_STEP_ROWS_MAX)?;
+    let rows = load_rows(ctx, user.id, revisions, TRIM_STEP_ROWS_MAX)?;
     let progress = if rows.len() < TRIM_STEP_ROWS_MAX {
         Progress::Done
     } else {
         Progress::More
     };
     for (revision, row) in rows {
-        delete_receipt(
-            ctx,
-            user_id,
-            user,
-            revision,
-            &row.receipt.unwrap_or_default(),
-        )?;
+        delete_receipt(ctx, user, revision, &row.receipt.unwrap_or_default())?;
     }
     Ok(progress)
 }
@@ -277,37 +229,32 @@ fn trim_from(
 /// needs, or `None` if all rows are retained for the user's next device.
 fn trimmable_revision(user: &User) -> Option<u64> {
     let acked = user.devices.iter().map(|device| device.receipt_revision);
-    let released = user.history_window.map(|window| window.released_revision);
+    let released = user.history.window.map(|window| window.released_revision);
     acked.chain(released).min()
 }
 
 /// Evicts the oldest rows until a new receipt fits. Also evicts a bounded number of rows that are
-/// older than the maximum message lifetime. The caller stores `user`.
-fn evict_oldest(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
-    bytes: u64,
-) -> Result<(), Error> {
+/// older than the maximum message lifetime.
+fn evict_oldest(ctx: &mut Context<'_>, user: &mut Account<'_>, bytes: u64) -> Result<(), Error> {
     let oldest_ms = ctx.now().saturating_sub(ctx.limits.receipt_age_max_ms);
     let max = ctx.limits.receipt_bytes_max;
-    let is_full = |user: &User| user.receipt_bytes.saturating_add(bytes) > max;
-    let has_stale_rows = (1..oldest_ms).contains(&user.receipts_since_ms);
+    let is_full = |user: &User| user.receipts.bytes.saturating_add(bytes) > max;
+    let has_stale_rows = (1..oldest_ms).contains(&user.receipts.since_ms);
     if !is_full(user) && !has_stale_rows {
         return Ok(());
     }
     for _ in 0..EVICT_ROWS_MAX / EVICT_BATCH_ROWS {
-        let revisions = user.dropped_revision + 1..user.next_revision;
-        let rows = load_rows(ctx, user_id, revisions, EVICT_BATCH_ROWS)?;
+        let revisions = user.receipts.dropped_revision + 1..user.receipts.next_revision;
+        let rows = load_rows(ctx, user.id, revisions, EVICT_BATCH_ROWS)?;
         let is_last_batch = rows.len() < EVICT_BATCH_ROWS;
         for (revision, row) in rows {
-            user.receipts_since_ms = row.written_ms;
+            user.receipts.since_ms = row.written_ms;
             if !is_full(user) && row.written_ms >= oldest_ms {
                 return Ok(());
             }
             let receipt = row.receipt.unwrap_or_default();
-            user.dropped_revision = revision;
-            delete_receipt(ctx, user_id, user, revision, &receipt)?;
+            user.receipts.dropped_revision = revision;
+            delete_receipt(ctx, user, revision, &receipt)?;
             let acked = user.devices.iter().map(|device| device.receipt_revision);
             ctx.effects.dropped_receipts += u64::from(acked.min() < Some(revision));
         }
@@ -320,52 +267,32 @@ fn evict_oldest(
 
 /// Loads up to `max` existing rows with these revisions.
 fn load_rows(
-    ctx: &ApplyContext<'_, '_>,
+    ctx: &Context<'_>,
     user_id: UserRef<'_>,
     revisions: Range<u64>,
     max: usize,
 ) -> Result<Vec<(u64, ReceiptRow)>, Error> {
-    let prefix = ctx.prefix();
-    let key = move |revision| Key::Receipt(prefix, user_id, revision);
-    let rows = numbered_rows::rows(&*ctx.txn, revisions, key);
+    let rows = ctx
+        .txn
+        .numbered(rows::Receipt, revisions, |it| (user_id, it));
     rows.take(max).collect()
 }
 
-fn add_usage(ctx: &mut ApplyContext<'_, '_>, user: &mut User, receipt: &Receipt) {
-    let bytes = receipt_bytes(receipt);
-    user.receipt_bytes += bytes;
-    ctx.applied.receipt_bytes += bytes;
-    if user.receipts_since_ms == 0 {
-        user.receipts_since_ms = ctx.now();
-    }
-}
-
-fn subtract_usage(ctx: &mut ApplyContext<'_, '_>, user: &mut User, receipt: &Receipt) {
-    let bytes = receipt_bytes(receipt);
-    user.receipt_bytes = subtract(user.receipt_bytes, bytes);
-    ctx.applied.receipt_bytes = subtract(ctx.applied.receipt_bytes, bytes);
-    if user.receipt_bytes == 0 {
-        user.receipts_since_ms = 0;
-    }
-}
-
-/// Deletes a receipt row, and its index row if the index still points to this revision. The caller
-/// stores `user`.
+/// Deletes a receipt row, and its index row if the index still points to this revision.
 fn delete_receipt(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
     revision: u64,
     receipt: &Receipt,
 ) -> Result<(), Error> {
-    let prefix = ctx.prefix();
-    ctx.txn.delete_row(&Key::Receipt(prefix, user_id, revision));
-    subtract_usage(ctx, user, receipt);
-    if revision + 1 < user.next_revision
-        && let Some(index) = index_key(ctx, user_id, receipt)
-        && ctx.txn.row(&index)? == Some(Number { number: revision })
+    ctx.txn.delete(rows::Receipt, (user.id, revision));
+    user.receipts.remove(receipt_bytes(receipt));
+    ctx.applied.receipt_bytes = subtract(ctx.applied.receipt_bytes, receipt_bytes(receipt));
+    if revision + 1 < user.receipts.next_revision
+        && let Some(index) = index_key(ctx, user.id, receipt)
+        && ctx.txn.get(rows::ReceiptIndex, index)? == Some(Number { number: revision })
     {
-        ctx.txn.delete_row(&index);
+        ctx.txn.delete(rows::ReceiptIndex, index);
     }
     Ok(())
 }

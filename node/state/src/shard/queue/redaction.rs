@@ -4,31 +4,21 @@
 use bytes::Bytes;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use roost_base::ids::UserRef;
-use roost_proto::storage::{GroupReceipts, SendItem, User};
-use roost_proto::v1::{Code, Envelope, Error as Rejection, GroupRole, Kind, Reference, Relation};
+use roost_proto::storage::SendItem;
+use roost_proto::v1::{Code, Envelope, Error as Rejection, Kind, Relation};
 
-use super::eviction::Share;
 use super::{entries, message_index};
-use crate::shard::accounts::media;
-use crate::shard::engine::apply_context::ApplyContext;
+use crate::rows::{self, View as _};
+use crate::shard::engine::context::{Account, Context};
 use crate::shard::engine::rejection::rejection;
-use crate::shard::engine::results::Verdict;
 use crate::storage::Error;
-use crate::storage::keys::Key;
+use crate::time::REFS_PER_MS;
 
 /// Field numbers of `File.caption` and `Stanza.file`.
 const CAPTION_FIELD: u32 = 7;
 const STANZA_FILE_FIELD: u32 = 5;
 
-/// The name under which moderators' deletions count toward a queue's limits.
-pub(crate) const MODERATOR: &str = "#moderator";
-
-/// Returns the part of a queue that is reserved for moderators' deletions.
-pub(crate) fn moderator_share(ctx: &ApplyContext<'_, '_>) -> Share {
-    Share::Reserved(ctx.secret.user_hash(MODERATOR))
-}
-
-/// Rejects an edit or deletion of another user's message. For groups, see [`authorize_in_group`].
+/// Rejects an edit or deletion of another user's message.  A group checks this itself.
 pub(crate) fn authorize(from: UserRef<'_>, item: &SendItem) -> Result<(), Rejection> {
     match &item.relates_to {
         Some(relates_to) if relates_to.redacts() && from != relates_to.author => {
@@ -38,57 +28,28 @@ pub(crate) fn authorize(from: UserRef<'_>, item: &SendItem) -> Result<(), Reject
     }
 }
 
-/// Whether an item edits a direct message that went to an earlier owner of the recipient's id. Its
-/// text is not meant for the current one.
-pub(crate) fn is_edit_for_former_owner(recipient: &User, item: &SendItem) -> bool {
-    let edit = item
-        .relates_to
-        .as_ref()
-        .filter(|it| it.relation() == Relation::Edit);
-    edit.and_then(|edit| edit.message_ref)
-        .is_some_and(|target| {
-            let is_former_account = (1..recipient.incarnation).contains(&target.incarnation);
-            let is_former_entry = (1..=recipient.former_owner_seq).contains(&target.seq);
-            !recipient.is_group && (is_former_account || is_former_entry)
-        })
-}
-
-/// Like [`authorize`], but for a group message. The group records the sender of each message for 30
-/// days.
-pub(crate) fn authorize_in_group(
-    ctx: &ApplyContext<'_, '_>,
-    (group, incarnation): (UserRef<'_>, u64),
-    (sender, role): (u64, GroupRole),
-    relates_to: Option<&Reference>,
-) -> Result<Verdict, Error> {
-    let Some(relates_to) = relates_to.filter(|relates_to| relates_to.redacts()) else {
-        return Ok(Verdict::Accepted(()));
-    };
-    let target = relates_to.message_ref.unwrap_or_default();
-    // Devices would ignore such a deletion, although it would redact the queues.
-    if ![0, incarnation].contains(&target.incarnation) {
-        return Ok(Verdict::Rejected(not_author_error()));
-    }
-    let receipts: Option<GroupReceipts> =
-        ctx.txn
-            .row(&Key::GroupReceipts(ctx.prefix(), group, target.seq))?;
-    let is_admin = role >= GroupRole::Admin;
-    let is_allowed = receipts
-        .is_some_and(|receipts| sender == receipts.sender && !receipts.is_deleted)
-        || is_admin && relates_to.relation() == Relation::Deletion;
-    Ok(if is_allowed {
-        Verdict::Accepted(())
-    } else {
-        Verdict::Rejected(not_author_error())
+/// Whether `message` edits a direct message that went to an earlier owner of the recipient's id.
+/// Its text is not meant for the current one.
+pub(crate) fn is_edit_for_former_owner(
+    ctx: &Context<'_>,
+    user: &Account<'_>,
+    message: &Envelope,
+) -> Result<bool, Error> {
+    Ok(match message_index::edited_ref(message) {
+        Some(target) if (1..user.incarnation).contains(&target.incarnation) => true,
+        Some(target) if target.seq < user.owner.first_ref => {
+            let sender = ctx.secret.user_hash(&message.from);
+            let first_inherited = ctx.txn.get(rows::Inherited, (user.id, sender))?;
+            first_inherited.is_none_or(|first| target.seq < first.number)
+        }
+        Some(_) | None => false,
     })
 }
 
 /// Redacts the message that `envelope` edits or deletes, and its earlier edits, in a user's queue.
-/// If the user sent the message, deleting it also deletes its file. The caller stores `user`.
 pub(crate) fn redact(
-    ctx: &mut ApplyContext<'_, '_>,
-    user_id: UserRef<'_>,
-    user: &mut User,
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
     envelope: &Envelope,
 ) -> Result<(), Error> {
     let Some(relates_to) = envelope
@@ -99,22 +60,18 @@ pub(crate) fn redact(
         return Ok(());
     };
     let message_ref = relates_to.message_ref.unwrap_or_default();
-    let mut seqs = message_index::find(ctx, user_id, envelope, message_ref.seq)?;
+    let mut seqs = message_index::find(ctx, user.id, envelope, message_ref.seq)?;
     // For a group message, the group's shard has already authorized the sender.
     let is_direct = envelope.group.is_empty() && envelope.to.is_empty();
     if is_direct {
         if ![0, user.incarnation].contains(&message_ref.incarnation) {
             return Ok(());
         }
-        seqs.push(message_ref.seq);
+        seqs.extend(find_direct(ctx, user, &envelope.from, message_ref.seq)?);
     }
-    if !is_direct && relates_to.relation() == Relation::Deletion {
-        media::delete_for_message(ctx, user_id, envelope, message_ref.seq)?;
-    }
-    let author = is_direct.then_some(UserRef::new(&envelope.from));
     for seq in seqs {
-        if seq > user.trimmable_seq {
-            entries::redact_body(ctx, user_id, user, seq, author, |target| {
+        if seq > user.queue.trimmable_seq {
+            entries::redact_body(ctx, user, seq, |target| {
                 if is_superseded(target, envelope, message_ref.seq) {
                     remove_content(target, relates_to.relation());
                 }
@@ -122,6 +79,27 @@ pub(crate) fn redact(
         }
     }
     Ok(())
+}
+
+/// Finds the entry of a direct message among those that were accepted at the time of its ref.
+fn find_direct(
+    ctx: &Context<'_>,
+    user: &Account<'_>,
+    author: &str,
+    ref_seq: u64,
+) -> Result<Option<u64>, Error> {
+    let (time_ms, last) = (ref_seq / REFS_PER_MS, user.queue.last_seq());
+    let before = entries::last_before(ctx, user.id, (user.queue.trimmable_seq, last), time_ms)?;
+    for entry in entries::headers(ctx, user.id, before + 1, last) {
+        match entry? {
+            it if it.accepted_ms > time_ms => break,
+            it if it.is_direct() && it.from == author && it.message_ref.seq == ref_seq => {
+                return Ok(Some(it.seq));
+            }
+            _ => {}
+        }
+    }
+    Ok(None)
 }
 
 /// Whether `target` is the message with the seq `message_seq` or an edit of it, and devices would
@@ -184,7 +162,7 @@ fn filter_fields(mut message: &[u8], is_kept: fn(u32) -> bool) -> Option<Vec<u8>
     Some(kept)
 }
 
-fn not_author_error() -> Rejection {
+pub(crate) fn not_author_error() -> Rejection {
     rejection(
         Code::Forbidden,
         "only the author or an administrator of the group may edit or delete a message",

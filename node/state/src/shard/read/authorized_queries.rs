@@ -13,16 +13,18 @@ use roost_proto::peer::{
     PublishedTopic, ReadAccessList, ReadFileRecipients, ReadGroup, ReadGroupReceipts,
     ReadLookupBudget, ReadMedia, ReadProfile, ReadPublishedItems, UserList, UserSummary,
 };
-use roost_proto::storage::{Access, AccessList, FileRecipients, FormerAccount, Media, MemberRow};
-use roost_proto::v1::ChatStates;
-use roost_proto::v1::{Cursor, ephemeral_event};
+use roost_proto::storage::{Access, AccessList, FileRecipients, ItemRow, Media, MemberRow, Number};
+use roost_proto::v1::{ChatState, ChatStates, Cursor, ephemeral_event};
 
-use super::Reader;
+use super::reader::Reader;
+use crate::rows::{self, View as _};
+use crate::shard::accounts::lookup_budget::{lookup_hash, lookup_wait_ms};
+use crate::shard::accounts::pubsub::TOPIC_DEFAULT;
 use crate::shard::groups::file_recipients::{file_hash, recipient_hash};
-use crate::shard::groups::{group_receipts, moderation};
-use crate::shard::{TOPIC_DEFAULT, lookup_hash, lookup_wait_ms, to_group_member};
-use crate::storage::keys::Key;
-use crate::storage::{self, value};
+use crate::shard::groups::group_receipts;
+use crate::shard::groups::group_state::{self, to_group_member};
+use crate::shard::queue::consent;
+use crate::storage;
 
 /// Maximum number of users per page of a listing.
 const LIST_USERS_MAX: usize = 500;
@@ -30,7 +32,7 @@ const LIST_USERS_MAX: usize = 500;
 /// Maximum number of users per page of an access list.
 const ACCESS_LIST_PAGE_MAX: usize = 1_024;
 
-/// Maximum size of a lookup whose peers are checked with [`Reader::is_known_peer`], which costs
+/// Maximum size of a lookup whose peers are checked with [`is_known_peer`], which costs
 /// three reads per peer. In a larger lookup, known peers are charged like strangers.
 const RELATED_PEERS_MAX: usize = 100;
 
@@ -54,9 +56,9 @@ pub fn account(
     let user = UserId::parse(user.as_str())?;
     let row = reader.user(user.to_ref())?;
     let account = reader.account(user.to_ref())?;
-    let Some(row) = row.filter(|row| !row.removed && !row.is_group) else {
-        let key = Key::FormerAccount(reader.prefix, secret.user_hash(user.as_str()));
-        let tombstone: FormerAccount = value::get(reader.store, &key)?.unwrap_or_default();
+    let Some(row) = row.filter(|row| !row.removed) else {
+        let tombstone =
+            reader.get_or_default(rows::FormerAccount, secret.user_hash(user.as_str()))?;
         return Ok(AccountState {
             revoked_tokens: account.revoked_tokens.or(tombstone.revoked_tokens),
             ..AccountState::default()
@@ -67,14 +69,17 @@ pub fn account(
         exists: true,
         incarnation: row.incarnation,
         service: account.service,
-        history_first_device: account.history_first_device,
+        history_first_device: row.owner.first_device,
         predecessor_erased_ms: account.predecessor_erased_ms,
         devices: row.devices,
         has_registration_lock: !account.lock_hash.is_empty(),
-        blocked: reader.blocked(user.to_ref())?,
+        blocked: reader
+            .scan(rows::Block, user.to_ref())
+            .map(|row| row.map(|it| it.0.1))
+            .collect::<Result<_, _>>()?,
         suspended: row.suspended,
-        queued_entries: row.entries,
-        queued_bytes: row.bytes,
+        queued_entries: row.queue.entries,
+        queued_bytes: row.queue.bytes,
     })
 }
 
@@ -94,12 +99,13 @@ pub fn lookups(
     if request.only_if_exhausted && state.wait_ms == 0 {
         return Ok(state);
     }
-    let charged_peers: BTreeSet<u64> = reader.lookups(user)?.into_iter().collect();
+    let charged_peers = reader.get_or_default(rows::Lookups, user)?.recipient_hashes;
+    let charged_peers = BTreeSet::from_iter(charged_peers);
     let is_small_lookup = request.recipients.len() <= RELATED_PEERS_MAX;
     for peer in request.recipients {
         let is_known = user == peer
             || charged_peers.contains(&lookup_hash(secret, user, UserRef::new(&peer)))
-            || is_small_lookup && reader.is_known_peer(secret, user, UserRef::new(&peer))?;
+            || is_small_lookup && is_known_peer(reader, secret, user, UserRef::new(&peer))?;
         if !is_known {
             state.new_recipients.push(peer);
         }
@@ -119,11 +125,10 @@ pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error
         .unwrap_or_default();
     let users = page
         .into_iter()
-        .filter(|(_, row)| !row.removed && !row.is_group)
         .map(|(user, row)| UserSummary {
             user: user.to_string(),
-            entries: row.entries,
-            bytes: row.bytes,
+            entries: row.queue.entries,
+            bytes: row.queue.bytes,
             suspended: row.suspended,
             devices: row
                 .devices
@@ -156,16 +161,23 @@ pub fn access_list(reader: &Reader<'_>, request: &ReadAccessList) -> Result<Acce
             UserId::parse(&request.after)?;
         }
         let limit = (request.limit as usize).min(ACCESS_LIST_PAGE_MAX);
-        reader.access_list(owner.to_ref(), list, &request.after, limit)?
+        let after = Some((owner.to_ref(), list, UserRef::new(&request.after)));
+        let rows = reader
+            .scan_after(rows::Access, (owner.to_ref(), list), after)
+            .take(limit);
+        rows.map(|row| row.map(|((_, _, user), row)| (user, row)))
+            .collect::<Result<_, _>>()?
     } else {
         let user = UserId::parse(&request.only_user)?.to_string();
-        let number = reader.access(owner.to_ref(), list, UserRef::new(&user))?;
-        number.map(|number| (user, number)).into_iter().collect()
+        let number = reader.get(rows::Access, (owner.to_ref(), list, UserRef::new(&user)))?;
+        Vec::from_iter(number.map(|number| (user, number)))
     };
-    let entries = rows.into_iter().map(|(user, number)| AccessListEntry {
-        user,
-        mute_ends_ms: if list == AccessList::Mutes { number } else { 0 },
-    });
+    let entries = rows
+        .into_iter()
+        .map(|(user, Number { number })| AccessListEntry {
+            user,
+            mute_ends_ms: if list == AccessList::Mutes { number } else { 0 },
+        });
     Ok(AccessListPage {
         entries: entries.collect(),
     })
@@ -194,16 +206,14 @@ pub fn file_recipients(
         UserRef::new(&request.owner),
         &request.id,
     );
-    if let Some(record) = value::get(reader.store, &Key::FileRecipients(reader.prefix, file))? {
+    if let Some(record) = reader.get(rows::FileRecipients, file)? {
         return Ok(record);
     }
-    let Some(gap) = reader
-        .user(group.to_ref())?
-        .and_then(|mut row| row.lost_seqs.pop())
-    else {
+    let (mut row, members) = reader.group(group.to_ref())?;
+    let Some(gap) = row.lost_seqs.pop() else {
         return Ok(FileRecipients::default());
     };
-    let members = reader.group(group.to_ref())?.1.into_iter();
+    let members = members.into_iter();
     let members = members.filter(|(_, member)| member.added_at_seq <= gap.last);
     let incarnations =
         members.map(|(_, member)| (recipient_hash(secret, UserRef::new(&member.user)), 0));
@@ -244,22 +254,25 @@ pub fn published(
     let user = UserId::parse(&request.user)?;
     let requester = UserId::parse(&request.requester)?;
     let mut published = PublishedItems::default();
-    let Some(contact) = reader.contact(user.to_ref(), requester.to_ref())? else {
-        return Ok(published);
-    };
     if request.with_profile {
         published.profile = Some(summarize_profile(visible_profile(
             reader, &user, &requester,
         )?));
     }
+    let Some(contact) = reader.contact(user.to_ref(), requester.to_ref())? else {
+        return Ok(published);
+    };
     let is_listing = request.topics.is_empty();
     let names = if is_listing {
-        reader.topics(user.to_ref())?
+        let topics = reader.scan(rows::Topic, user.to_ref());
+        topics
+            .map(|row| row.map(|it| it.0.1))
+            .collect::<Result<_, _>>()?
     } else {
         request.topics.clone()
     };
     for name in names {
-        let Some(row) = reader.topic(user.to_ref(), &name)? else {
+        let Some(row) = reader.get(rows::Topic, (user.to_ref(), &name))? else {
             continue;
         };
         let options = row.options.unwrap_or(TOPIC_DEFAULT);
@@ -274,14 +287,17 @@ pub fn published(
         let mut items = if is_listing {
             Vec::new()
         } else {
-            reader.items(user.to_ref(), &name)?
+            reader
+                .scan(rows::Item, (user.to_ref(), &name[..]))
+                .collect::<Result<_, _>>()?
         };
-        items.retain(|(id, _)| request.items.is_empty() || request.items.contains(id));
+        items.sort_unstable_by_key(|(_, item): &(_, ItemRow)| item.number);
+        items.retain(|((_, _, id), _)| request.items.is_empty() || request.items.contains(id));
         if request.items_max > 0 {
             let excess = items.len().saturating_sub(request.items_max as usize);
             items.drain(..excess);
         }
-        let items = items.into_iter().map(|(id, item)| PublishedItem {
+        let items = items.into_iter().map(|((_, _, id), item)| PublishedItem {
             id,
             payload: item.payload,
         });
@@ -305,22 +321,24 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
         .map(|(_, row)| to_group_member(row))
         .collect();
     if !requester.is_empty() && !members.iter().any(|member| member.user == *requester)
-        || request.is_for_backend && !moderation::is_in_reach(group.to_ref(), &row)
+        || row.next_seq == 0
+        || request.is_for_backend && !group_state::is_in_reach(group.to_ref(), &row)
     {
         return Ok(Group::default());
     }
-    let mute_ends_ms = reader.access(group.to_ref(), AccessList::Mutes, UserRef::new(requester))?;
-    let Some(user) = reader.user(group.to_ref())? else {
-        return Ok(Group::default());
-    };
+    let mute = reader.get_or_default(
+        rows::Access,
+        (group.to_ref(), AccessList::Mutes, UserRef::new(requester)),
+    )?;
     Ok(Group {
         group: request.group.clone(),
         name: row.name,
         only_admins_post: row.only_admins_post,
         members,
-        avatar_id: summarize_profile(reader.profile(group.to_ref())?).avatar_id,
-        newest_seq: user.next_seq - 1,
-        mute_ends_ms: mute_ends_ms.unwrap_or(0),
+        avatar_id: summarize_profile(reader.get_or_default(rows::Profile, group.to_ref())?)
+            .avatar_id,
+        newest_seq: row.next_seq - 1,
+        mute_ends_ms: mute.number,
         ..Group::default()
     })
 }
@@ -333,13 +351,13 @@ pub fn message_receipts(
 ) -> Result<GroupReceipts, Error> {
     let group = UserId::parse(&request.group)?;
     let requester = UserId::parse(&request.requester)?;
-    let receipts = reader.group_receipts(group.to_ref(), request.seq)?;
+    let receipts = reader.get(rows::GroupReceipts, (group.to_ref(), request.seq))?;
     let (_, members) = reader.group(group.to_ref())?;
     let Some(receipts) = receipts else {
         return Ok(GroupReceipts::default());
     };
-    let is_sender = |(number, member): &(u64, MemberRow)| {
-        *number == receipts.sender && member.user == requester.as_str()
+    let is_sender = |(number, member): (&u64, &MemberRow)| {
+        group_state::is_author((*number, member), &receipts) && member.user == requester.as_str()
     };
     if !members.iter().any(is_sender) {
         return Ok(GroupReceipts::default());
@@ -348,7 +366,7 @@ pub fn message_receipts(
         // A new member may have reused a former member's slot, so skip members who joined after the
         // message was sent.
         let members = members.iter().filter(|(number, member)| {
-            member.added_at_seq < request.seq && group_receipts::contains(set, *number)
+            member.added_at_seq < request.seq && group_receipts::contains(set, **number)
         });
         members.map(|(_, member)| member.user.clone()).collect()
     };
@@ -363,8 +381,11 @@ pub fn message_receipts(
 
 /// Returns the groups that a user belongs to, without their members.
 pub fn groups(reader: &Reader<'_>, user: UserRef<'_>) -> Result<GroupList, Error> {
-    let groups = reader.memberships(UserId::parse(user.as_str())?.to_ref())?;
-    let groups = groups.into_iter().map(|(group, row)| Group {
+    let user = UserId::parse(user.as_str())?;
+    let groups: Vec<_> = reader
+        .scan(rows::Membership, user.to_ref())
+        .collect::<Result<_, _>>()?;
+    let groups = groups.into_iter().map(|((_, group), row)| Group {
         group,
         name: row.name,
         is_message_request: row.is_message_request,
@@ -377,8 +398,37 @@ pub fn groups(reader: &Reader<'_>, user: UserRef<'_>) -> Result<GroupList, Error
 
 /// Returns the states of a user's chats.
 pub fn chat_states(reader: &Reader<'_>, user: UserRef<'_>) -> Result<ChatStates, Error> {
-    let chats = reader.chat_states(UserId::parse(user.as_str())?.to_ref())?;
-    Ok(ChatStates { chats })
+    let user = UserId::parse(user.as_str())?;
+    let rows = reader.scan(rows::ChatState, user.to_ref());
+    let chats = rows.map(|row| row.map(|((_, chat), state)| ChatState { chat, ..state }));
+    Ok(ChatStates {
+        chats: chats.collect::<Result<_, _>>()?,
+    })
+}
+
+/// Whether `peer` has a presence subscription with a user, or has recently messaged the account's
+/// current owner.
+fn is_known_peer(
+    reader: &Reader<'_>,
+    secret: &ClusterSecret,
+    user: UserRef<'_>,
+    peer: UserRef<'_>,
+) -> Result<bool, storage::Error> {
+    let contact = reader.contact(user, peer)?.unwrap_or_default();
+    if contact.is_subscribed || contact.is_subscriber || contact.is_pending_in {
+        return Ok(true);
+    }
+    let since_ms = reader.user(user)?.map_or(0, |row| row.owner.since_ms);
+    let pair = (
+        secret.user_hash(user.as_str()),
+        secret.user_hash(peer.as_str()),
+    );
+    for row in reader.scan(rows::Sender, pair) {
+        if row?.1.owner_since_ms == since_ms {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn is_listed(
@@ -388,7 +438,9 @@ fn is_listed(
 ) -> Result<bool, storage::Error> {
     let row = reader.user(user)?;
     let exists = row.is_some_and(|row| !row.removed && !row.devices.is_empty());
-    Ok(exists && !reader.profile(user)?.is_unlisted && reader.contact(user, requester)?.is_some())
+    Ok(exists
+        && !reader.get_or_default(rows::Profile, user)?.is_unlisted
+        && reader.contact(user, requester)?.is_some())
 }
 
 fn visible_profile(
@@ -396,13 +448,13 @@ fn visible_profile(
     user: &UserId,
     requester: &UserId,
 ) -> Result<Profile, storage::Error> {
-    let profile = reader.profile(user.to_ref())?;
+    let profile = reader.get_or_default(rows::Profile, user.to_ref())?;
     if user == requester {
         return Ok(profile);
     }
     if UserId::is_group(user.as_str()) {
         let (row, members) = reader.group(user.to_ref())?;
-        let mut members = members.iter().map(|(_, member)| &member.user);
+        let mut members = members.values().map(|member| &member.user);
         return Ok(if members.any(|member| member == requester.as_str()) {
             Profile {
                 name: row.name,
@@ -464,7 +516,7 @@ pub fn filter_ephemeral(
     let Some(contact) = reader.contact(to.to_ref(), from.to_ref())? else {
         return Ok(None);
     };
-    if restricts_app_users && !reader.may_contact(from.to_ref(), to.to_ref())? {
+    if restricts_app_users && !consent::may_contact(reader, from.to_ref(), to.to_ref())? {
         request.wants_presence = false;
         request.event.take_if(|ephemeral| {
             !matches!(
@@ -567,6 +619,7 @@ mod tests {
                     from: "ann".to_owned(),
                     action: action.into(),
                 })),
+                ..OutboxItem::default()
             };
             InboundItem {
                 number: i32::from(action) as u64,

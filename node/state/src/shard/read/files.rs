@@ -4,7 +4,7 @@ use bytes::Bytes;
 use roost_proto::peer::{FilePage, ListFiles, ReadMedia};
 use roost_proto::storage::{FileStatus, ManifestFile, Media, Upload};
 
-use super::Reader;
+use super::reader::Reader;
 use crate::storage::Error;
 
 /// Returns a page of the shard's completely uploaded files.

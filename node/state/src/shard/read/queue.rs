@@ -4,16 +4,15 @@
 //! as deleted, even if their rows still exist.
 
 use roost_base::ids::{DeviceId, UserRef};
-use roost_proto::storage::{Device, Entry, ReceiptRow};
-use roost_proto::v1::{Kind, Range, Receipt, Receipts};
+use roost_proto::storage::{Device, Entry, Ownership};
+use roost_proto::v1::{Range, Receipt, Receipts};
 
-use super::Reader;
-use crate::shard::engine::numbered_rows;
+use super::reader::Reader;
+use crate::rows::{self, View as _};
+use crate::shard::engine::outbox::entry_bytes;
 use crate::shard::queue::delivery_tracking;
-use crate::shard::queue::entries::entry_bytes;
 use crate::shard::queue::receipt_inbox::receipt_bytes;
 use crate::storage::Error;
-use crate::storage::keys::Key;
 
 /// Maximum number of queues that [`Reader::oldest_accepted_ms`] reads.
 pub const OLDEST_QUEUES_MAX: usize = 16;
@@ -31,10 +30,9 @@ pub struct Slice {
     max_gap_seq: u64,
     /// Like `max_gap_seq`, but ignores entries that expired after a short time to live.
     max_missed_seq: u64,
-    /// The owner of the queue. Set only if `discarded_copies_seq` is.
+    /// The id of the queue's owner. Set only if `owner` discards any entries.
     user: String,
-    /// See `User.discarded_copies_seq`.
-    discarded_copies_seq: u64,
+    owner: Ownership,
     /// The user's devices.
     devices: Vec<Device>,
     /// Start of the next read, or the end of the queue if no entries remain.
@@ -63,12 +61,15 @@ impl Reader<'_> {
         if !slice.skipped.is_empty() {
             let user = self.user(user_id)?;
             (slice.max_gap_seq, slice.max_missed_seq) = user.map_or((u64::MAX, u64::MAX), |user| {
-                let lost_seq = user.lost_seqs.last().map_or(0, |range| range.last);
+                let lost_seq = user.queue.lost_seqs.last().map_or(0, |range| range.last);
                 let cursors = user.devices.iter().map(|device| device.cursor_seq);
                 let acked_seq = cursors.min().unwrap_or(0);
                 (
-                    user.expired_seq.max(lost_seq).max(user.trimmable_seq),
-                    user.missed_seq.max(lost_seq).max(acked_seq),
+                    user.queue
+                        .expired_seq
+                        .max(lost_seq)
+                        .max(user.queue.trimmable_seq),
+                    user.queue.missed_seq.max(lost_seq).max(acked_seq),
                 )
             });
         }
@@ -89,19 +90,18 @@ impl Reader<'_> {
         let Some(user) = self.user(user_id)?.filter(|user| !user.removed) else {
             return Ok(slice);
         };
-        (slice.discarded_copies_seq, slice.devices) = (user.discarded_copies_seq, user.devices);
-        if slice.discarded_copies_seq > 0 {
+        (slice.owner, slice.devices) = (user.owner, user.devices);
+        if slice.owner.discarded_copies_seq > 0 {
             slice.user = user_id.to_owned();
         }
-        slice.skip_to(user.trimmable_seq + 1);
+        slice.skip_to(user.queue.trimmable_seq + 1);
         let mut bytes = 0;
-        if slice.next_seq >= user.next_seq || entries_max == 0 {
+        if slice.next_seq >= user.queue.next_seq || entries_max == 0 {
             return Ok(slice);
         }
-        let seqs = slice.next_seq..user.next_seq;
-        let key = |seq| Key::Entry(self.prefix, user_id, seq);
-        for row in numbered_rows::rows(self.store, seqs, key) {
-            let (seq, entry): (u64, Entry) = row?;
+        let seqs = slice.next_seq..user.queue.next_seq;
+        for row in self.numbered(rows::Entry, seqs, |seq| (user_id, seq)) {
+            let (seq, entry) = row?;
             bytes += entry.envelope.as_ref().map_or(0, entry_bytes);
             if !slice.entries.is_empty() && bytes > bytes_max {
                 slice.hit_limit = true;
@@ -115,7 +115,7 @@ impl Reader<'_> {
                 return Ok(slice);
             }
         }
-        slice.skip_to(user.next_seq);
+        slice.skip_to(user.queue.next_seq);
         Ok(slice)
     }
 
@@ -133,15 +133,17 @@ impl Reader<'_> {
     ) -> Result<Receipts, Error> {
         // Fast path: most reads find no new receipts, and the user's row is enough to detect that.
         let user = self.user(user_id)?.unwrap_or_default();
-        if user.next_revision <= after_revision.saturating_add(1) {
+        if user.receipts.next_revision <= after_revision.saturating_add(1) {
             return Ok(Receipts::default());
         }
         let mut receipts: Vec<Receipt> = Vec::new();
         let mut bytes = 0;
-        let revisions = after_revision + 1..user.next_revision;
-        let key = |revision| Key::Receipt(self.prefix, user_id, revision);
-        for row in numbered_rows::rows(self.store, revisions, key).take(max) {
-            let (_, row): (u64, ReceiptRow) = row?;
+        let revisions = after_revision + 1..user.receipts.next_revision;
+        for row in self
+            .numbered(rows::Receipt, revisions, |it| (user_id, it))
+            .take(max)
+        {
+            let (_, row) = row?;
             let receipt = row.receipt.unwrap_or_default();
             bytes += receipt_bytes(&receipt);
             if !receipts.is_empty() && bytes > bytes_max {
@@ -154,6 +156,7 @@ impl Reader<'_> {
         let user = self.user(user_id)?.unwrap_or_default();
         let acked_revisions = user.devices.iter().map(|device| device.receipt_revision);
         let deleted_up_to = user
+            .receipts
             .dropped_revision
             .max(acked_revisions.min().unwrap_or(0));
         let mut missed_up_to = if after_revision < deleted_up_to {
@@ -164,9 +167,10 @@ impl Reader<'_> {
         receipts.retain(|receipt| receipt.revision > missed_up_to);
         // A recovery lost receipts at `lost_revision`. Return the receipts before that gap
         // separately from those after it.
-        if after_revision.max(missed_up_to) < user.lost_revision {
-            match receipts.partition_point(|receipt| receipt.revision < user.lost_revision) {
-                0 => missed_up_to = user.lost_revision,
+        if after_revision.max(missed_up_to) < user.receipts.lost_revision {
+            match receipts.partition_point(|receipt| receipt.revision < user.receipts.lost_revision)
+            {
+                0 => missed_up_to = user.receipts.lost_revision,
                 gap_index => receipts.truncate(gap_index),
             }
         }
@@ -186,7 +190,7 @@ impl Reader<'_> {
     pub fn oldest_accepted_ms(&self) -> Result<Option<u64>, Error> {
         let mut oldest: Option<u64> = None;
         for user in self.due_expiries(u64::MAX, OLDEST_QUEUES_MAX)? {
-            let first = self.user(user.to_ref())?.map_or(0, |row| row.history_seq) + 1;
+            let first = self.user(user.to_ref())?.map_or(0, |row| row.history.seq) + 1;
             for (_, entry) in self.entries(user.to_ref(), first, 1, u64::MAX)?.entries {
                 let accepted_ms = entry.accepted_ms;
                 oldest = Some(oldest.map_or(accepted_ms, |oldest_ms| oldest_ms.min(accepted_ms)));
@@ -214,12 +218,8 @@ impl Slice {
         self.entries.retain(|(seq, entry)| {
             let envelope = entry.envelope.as_ref();
             let is_own = envelope.is_some_and(|message| {
-                let is_copy = !message.to.is_empty();
-                let is_to_self = message.from == self.user && message.group.is_empty();
-                let is_account_notice = message.kind() == Kind::Notice && message.group.is_empty();
-                is_copy && message.device == device.0
-                    || (is_copy || is_account_notice || is_to_self)
-                        && *seq <= self.discarded_copies_seq
+                !message.to.is_empty() && message.device == device.0
+                    || self.owner.discards(&self.user, *seq, message)
             });
             if is_own {
                 delivery_tracking::push_seq(own_seqs, *seq);

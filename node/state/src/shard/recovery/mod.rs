@@ -2,4 +2,3 @@
 
 pub(crate) mod advance_counters;
 pub(crate) mod reconcile;
-pub(crate) mod seq_gaps;

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use roost_base::failpoints::{self, Failpoint};
-use roost_base::ids::{ShardId, UserRef};
-use roost_proto::storage::{AppliedState, InheritedRows, Job, User, job};
+use roost_base::ids::ShardId;
+use roost_proto::storage::{AppliedState, InheritedRows, User};
 
-use crate::shard::engine::apply_context::subtract;
-use crate::shard::engine::txn::Txn;
-use crate::shard::read::Reader;
+use super::shard_count;
+use crate::rows::{self, Half, Txn, View as _};
+use crate::shard::engine::context::subtract;
 use crate::storage::keys::{self, Key, StatePrefix};
 use crate::storage::{Batch, Column, Error, Op, Store, value};
 
@@ -31,14 +31,8 @@ pub struct SplitCopy {
     parent_totals: Totals,
 }
 
-/// The halves that receive a row.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Half {
-    Parent,
-    Child,
-    Both,
-    Neither,
-}
+/// The parent's and the child's state, each if it receives a row.
+type Targets = [Option<StatePrefix>; 2];
 
 /// The totals in `AppliedState` that are sums over user rows.
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,7 +98,7 @@ impl SplitCopy {
                 break;
             }
             bytes += key.len() + row.len();
-            if self.put(&mut batch, &key, &row)? == Half::Parent && keys::is_user_key(&key) {
+            if self.put(&mut batch, &key, &row)?[0].is_some() && rows::is_user_key(&key) {
                 self.parent_totals.add(&value::decode("user", &key, row)?);
             }
         }
@@ -130,18 +124,21 @@ impl SplitCopy {
             if *key >= self.next_key {
                 continue;
             }
-            if keys::is_user_key(key) {
+            if rows::is_user_key(key) {
                 user_keys.insert(keys::with_prefix(self.parent_target, key));
             }
             match op {
                 Op::Put(_, _, row) => drop(self.put(&mut batch, key, row)?),
                 Op::Delete(..) => {
-                    for target in self.targets(self.half(key, None)?) {
+                    for target in self.targets(key, None)?.into_iter().flatten() {
                         batch.delete(Column::State, keys::with_prefix(target, key));
                     }
                 }
                 Op::DeleteRange(_, range) => {
-                    for target in self.targets(Half::Both) {
+                    for target in [Some(self.parent_target), self.child_target]
+                        .into_iter()
+                        .flatten()
+                    {
                         let end = keys::with_prefix(target, &range.end);
                         batch.delete_range(Column::State, keys::with_prefix(target, key)..end);
                     }
@@ -164,26 +161,28 @@ impl SplitCopy {
     /// Same as [`SplitCopy::step`].
     pub fn finish(self, store: &dyn Store) -> Result<(), Error> {
         assert!(self.is_complete(), "rows remain to be copied");
-        let mut applied = Reader::new(store, self.parent_target).applied()?;
+        let parent = Txn::new(store, self.parent_target);
+        let mut applied = parent.get_or_default(rows::Applied, ())?;
         let mut child_applied = applied.clone();
         let totals = Totals::fields(&mut applied).into_iter();
         let totals = totals.zip(Totals::fields(&mut child_applied));
         for ((parent, child), parent_total) in totals.zip(self.parent_totals.0) {
             (*parent, *child) = (parent_total, subtract(*child, parent_total));
         }
-        self.finish_half(store, Txn::new(store, self.parent_target), applied)?;
+        self.finish_half(store, parent, applied)?;
 
         let Some(target) = self.child_target else {
             return Ok(());
         };
-        let mut txn = Txn::new(store, target);
-        for (destination, mut head) in Reader::new(store, target).outbox_heads()? {
+        let txn = Txn::new(store, target);
+        for row in txn.scan(rows::OutboxHead, ()) {
+            let (destination, mut head) = row?;
             if head.rows > 0 && !failpoints::is_enabled(Failpoint::ChildRepeatsRows) {
                 head.inherited.push(InheritedRows {
                     shard: self.child.or_ancestor(self.child.0).0,
                     last_number: head.next_number - 1,
                 });
-                txn.put_hot(&Key::OutboxHead(target, destination), head);
+                txn.put(rows::OutboxHead, destination, head);
             }
         }
         self.finish_half(store, txn, child_applied)
@@ -192,23 +191,23 @@ impl SplitCopy {
     fn finish_half(
         &self,
         store: &dyn Store,
-        mut txn: Txn<'_>,
+        txn: Txn<'_>,
         mut applied: AppliedState,
     ) -> Result<(), Error> {
         // The count is behind only during a recovery.
         applied.shards = applied.shards.max(1);
         while applied.shards <= self.child.0 {
-            super::add_shard(&mut txn, &mut applied)?;
+            shard_count::add_shard(&txn, &mut applied)?;
         }
-        txn.put_hot(&Key::AppliedState(txn.prefix()), applied);
+        txn.put(rows::Applied, (), applied);
         store.write(Batch(txn.into_ops()))
     }
 
     /// Verifies a row and adds it to its halves.
-    fn put(&self, batch: &mut Batch, key: &Bytes, row: &Bytes) -> Result<Half, Error> {
+    fn put(&self, batch: &mut Batch, key: &Bytes, row: &Bytes) -> Result<Targets, Error> {
         let payload = value::decode_raw("row", key, row.clone())?;
-        let half = self.half(key, Some(row))?;
-        for target in self.targets(half) {
+        let targets = self.targets(key, Some(row))?;
+        for target in targets.into_iter().flatten() {
             let key = keys::with_prefix(target, key);
             batch.put(
                 Column::State,
@@ -216,85 +215,22 @@ impl SplitCopy {
                 value::encode_raw(&key, &payload),
             );
         }
-        Ok(half)
+        Ok(targets)
     }
 
-    fn targets(&self, half: Half) -> impl Iterator<Item = StatePrefix> + use<> {
-        let parent = matches!(half, Half::Parent | Half::Both).then_some(self.parent_target);
-        let child = (self.child_target).filter(|_| matches!(half, Half::Child | Half::Both));
-        parent.into_iter().chain(child)
-    }
-
-    /// Returns the halves that receive a row. `row` is `None` if the row is being deleted.
-    fn half(&self, key: &[u8], row: Option<&Bytes>) -> Result<Half, Error> {
-        Ok(match Key::decode(Column::State, key)? {
-            Key::User(_, user)
-            | Key::Entry(_, user, _)
-            | Key::Expiry(_, _, user)
-            | Key::ReadMark(_, user, _)
-            | Key::Receipt(_, user, _)
-            | Key::ReceiptIndex(_, user, ..)
-            | Key::Trim(_, user)
-            | Key::QueueShare(_, user, _)
-            | Key::AccountSettings(_, user)
-            | Key::Access(_, user, ..)
-            | Key::Block(_, user, _)
-            | Key::FormerDevice(_, user, _)
-            | Key::ChatState(_, user, _)
-            | Key::Contact(_, user, _)
-            | Key::Profile(_, user)
-            | Key::Topic(_, user, _)
-            | Key::Item(_, user, ..)
-            | Key::Group(_, user)
-            | Key::Member(_, user, _)
-            | Key::GroupReceipts(_, user, _)
-            | Key::Membership(_, user, _)
-            | Key::Media(_, user, _)
-            | Key::MessageIndex(_, user, ..)
-            | Key::InviterShare(_, user, _)
-            | Key::SentFile(_, user, ..)
-            | Key::Lookups(_, user)
-            | Key::MessageId(_, user, ..) => self.half_of_user(user),
-            Key::Job(..) => {
-                let job = row.map(|row| value::decode::<Job>("job", key, row.clone()));
-                let job = job.transpose()?.and_then(|job| job.job);
-                let user = job.as_ref().and_then(user_of_job);
-                user.map_or(Half::Both, |user| self.half_of_user(user))
+    /// Returns the states that receive a row. `row` is `None` if the row is being deleted.
+    fn targets(&self, key: &[u8], row: Option<&Bytes>) -> Result<Targets, Error> {
+        let Some(table) = rows::table_of(key) else {
+            // The caller writes the Raft state.
+            return Key::decode(Column::State, key).map(|_| [None, None]);
+        };
+        Ok(match table.half(key, row)? {
+            Half::Of(user) if ShardId::of_str(&user, self.child.0 + 1) == self.child => {
+                [None, self.child_target]
             }
-            // A keyed hash does not reveal its user's shard. The other half never reads these
-            // rows, and all except `FormerAccount` expire.
-            Key::DedupEntry(..)
-            | Key::Sender(..)
-            | Key::DedupUsage(..)
-            | Key::SignUp(..)
-            | Key::FileRecipients(..)
-            | Key::FormerAccount(..) => Half::Both,
-            Key::AppliedState(_) | Key::Outbox(..) | Key::OutboxHead(..) | Key::InboundMark(..) => {
-                Half::Both
-            }
-            // The child must not replace the rows that it inherits.
-            Key::OutboxIndex(..) => Half::Parent,
-            // The caller writes the Raft state. The other rows are not part of a user shard.
-            Key::RaftState(_)
-            | Key::Cluster(_)
-            | Key::Identity
-            | Key::Plan
-            | Key::Replica(_)
-            | Key::ClusterCache
-            | Key::SyncMark
-            | Key::DeletedRange(..)
-            | Key::Vote(_)
-            | Key::Purged(_)
-            | Key::LogEntry(..) => Half::Neither,
+            Half::Of(_) | Half::Parent => [Some(self.parent_target), None],
+            Half::Both => [Some(self.parent_target), self.child_target],
         })
-    }
-
-    fn half_of_user(&self, user: UserRef<'_>) -> Half {
-        if ShardId::of_str(user.as_str(), self.child.0 + 1) == self.child {
-            Half::Child
-        } else {
-            Half::Parent
-        }
     }
 }
 
@@ -310,13 +246,12 @@ impl Totals {
     }
 
     fn of(user: &User) -> [u64; 5] {
-        let is_account = !user.removed && !user.is_group;
         [
-            is_account.into(),
-            user.entries,
-            user.bytes,
-            user.receipt_bytes,
-            user.history_bytes,
+            (!user.removed).into(),
+            user.queue.entries,
+            user.queue.bytes,
+            user.receipts.bytes,
+            user.history.bytes,
         ]
     }
 
@@ -330,22 +265,6 @@ impl Totals {
         for (total, amount) in self.0.iter_mut().zip(Self::of(user)) {
             *total = subtract(*total, amount);
         }
-    }
-}
-
-/// Returns the user that a job belongs to, or `None` if both halves must run it.
-fn user_of_job(job: &job::Job) -> Option<UserRef<'_>> {
-    match job {
-        job::Job::SendPin(pin) => Some(UserRef::new(&pin.user)),
-        job::Job::SendPush(push) => Some(UserRef::new(&push.user)),
-        job::Job::RemoveIdleDevices(user)
-        | job::Job::MaintainGroup(user)
-        | job::Job::ExpireFiles(user)
-        | job::Job::CallWebhook(user) => Some(UserRef::new(user)),
-        job::Job::ExpireSignUp(_)
-        | job::Job::ExpireFileRecipients(_)
-        | job::Job::ForgetUpload(_)
-        | job::Job::Reconcile(_) => None,
     }
 }
 

@@ -303,7 +303,7 @@ fn dedup_eviction_does_not_block_sender_or_accept_duplicates() {
             _ => assert!(response.is_ok() || response == Err(Code::IdTooOld)),
         }
     }
-    assert_eq!(shard.user("bob").next_seq, 101);
+    assert_eq!(shard.user("bob").queue.next_seq, 101);
 }
 
 #[test]

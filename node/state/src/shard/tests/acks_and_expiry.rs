@@ -120,8 +120,8 @@ fn expired_entries_are_reported_once_and_skipped() {
     shard.now_ms += TTL_MS + DAY_MS;
     assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
     assert_eq!(pending_receipts(&shard).len(), 2);
-    assert_eq!(shard.user("bob").trimmable_seq, 5);
-    assert_eq!(shard.user("bob").expiry_due_ms, 0);
+    assert_eq!(shard.user("bob").queue.trimmable_seq, 5);
+    assert_eq!(shard.user("bob").cleanup.expiry_due_ms, 0);
     assert_eq!(shard.ack("bob", 2, 5), Ok((5, false)));
 }
 
@@ -149,8 +149,8 @@ fn long_queue_expires_in_bounded_steps() {
     assert_eq!(shard.execute(expire(&["bob"])), Ok(true));
     assert_eq!(shard.execute(expire(&["bob"])), Ok(true));
     assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
-    assert_eq!(shard.user("bob").entries, 5000);
-    assert!(shard.user("bob").expiry_due_ms >= NOON_MS + TTL_MS);
+    assert_eq!(shard.user("bob").queue.entries, 5000);
+    assert!(shard.user("bob").cleanup.expiry_due_ms >= NOON_MS + TTL_MS);
     let ranges: usize = pending_receipts(&shard)
         .iter()
         .map(|receipt| receipt.3.len())
@@ -175,7 +175,7 @@ fn acks_and_trims_run_in_bounded_steps() {
     assert_eq!(shard.execute(remove_device("bob", "laptop")), Ok(false));
     // Reads no longer return the entries, though most rows still exist.
     assert_eq!(shard.seqs("bob"), [0; 0]);
-    assert_eq!(shard.user("bob").entries, 10_000 - 4096);
+    assert_eq!(shard.user("bob").queue.entries, 10_000 - 4096);
     assert_eq!(
         shard.reader().pending_trims(None, 9).unwrap(),
         shard.effects.trims
@@ -191,7 +191,7 @@ fn acks_and_trims_run_in_bounded_steps() {
     assert_eq!(shard.execute(trim()), Ok(true));
     assert_eq!(shard.execute(trim()), Ok(false));
     assert_eq!(shard.reader().pending_trims(None, 9).unwrap(), []);
-    assert_eq!(shard.user("bob").entries, 0);
+    assert_eq!(shard.user("bob").queue.entries, 0);
     assert_eq!(
         shard.send_one("alice", "bob", item(10_001)),
         Ok(Status::Accepted)

@@ -7,6 +7,7 @@ use roost_proto::v1::{Code, Cursor, Range, Status};
 
 use crate::shard::{LEAP_DISTANCE_MIN, Leap};
 use crate::testing::shard_fixture::*;
+use crate::time::first_ref;
 
 /// Builds a status query for the message with this number.
 fn status_query(number: u64, seq: u64) -> SendItem {
@@ -69,10 +70,12 @@ fn cursor_from_another_restore_is_ignored() {
         fill_queue(&mut shard, 1..=2);
         let newer_backup = std::mem::replace(&mut shard.store, older_backup);
         shard.apply_leap(Leap::restore(first));
-        fill_queue(&mut shard, 1..=1);
-        let cursor = shard.user("bob").next_seq - 1;
+        shard.now_ms += 1;
+        let lost_ref = shard.accept("alice", "bob", item(1));
+        let cursor = shard.user("bob").queue.next_seq - 1;
 
         shard.store = newer_backup;
+        shard.now_ms += 1;
         shard.apply_leap(Leap::restore(second));
         fill_queue(&mut shard, 3..=3);
         assert!(matches!(
@@ -81,7 +84,7 @@ fn cursor_from_another_restore_is_ignored() {
         ));
         assert_eq!(shard.seqs("bob").len(), 3);
         assert_eq!(
-            shard.send_one("alice", "bob", status_query(9, cursor)),
+            shard.send_one("alice", "bob", status_query(9, lost_ref)),
             Ok(Status::Expired)
         );
     }
@@ -167,7 +170,7 @@ fn lost_message_is_reported_as_expired_not_delivered() {
     shard.recover_from(snapshot);
     let expired_status = Ok(Status::Expired);
     assert_eq!(
-        shard.send_one("alice", "bob", status_query(2, 2)),
+        shard.send_one("alice", "bob", status_query(2, ref_at(2))),
         expired_status
     );
     // Alice's client is ahead of the position that the shard expects, so it switches to a new
@@ -181,10 +184,7 @@ fn lost_message_is_reported_as_expired_not_delivered() {
         position: 1,
         ..item(4)
     };
-    assert_eq!(
-        shard.send_one("alice", "bob", next_item),
-        Ok(Status::Accepted)
-    );
+    let next_ref = shard.accept("alice", "bob", next_item);
     assert_eq!(
         shard.ack("bob", 1, LEAP_DISTANCE_MIN + 2),
         Ok((LEAP_DISTANCE_MIN + 2, false))
@@ -192,20 +192,68 @@ fn lost_message_is_reported_as_expired_not_delivered() {
     let receipts = shard.outbox().into_iter().map(|(_, item)| receipt(item));
     let receipts: Vec<_> = receipts.collect();
     let gap = Range {
-        first: 2,
-        last: LEAP_DISTANCE_MIN + 1,
+        first: ref_at(2),
+        last: next_ref - 1,
     };
     assert_eq!(receipts.len(), 1);
-    assert_eq!(receipts[0].up_to_seq, LEAP_DISTANCE_MIN + 2);
+    assert_eq!(receipts[0].up_to_seq, next_ref);
     assert_eq!(receipts[0].lost, [gap]);
     assert_eq!(
-        shard.send_one("alice", "bob", status_query(3, 3)),
+        shard.send_one("alice", "bob", status_query(3, ref_at(3))),
         expired_status
     );
     assert_eq!(
-        shard.send_one("alice", "bob", status_query(1, 1)),
+        shard.send_one("alice", "bob", status_query(1, ref_at(1))),
         Ok(Status::Delivered)
     );
+}
+
+/// Alice and Carol send messages in the last millisecond that survives, and Alice also in later
+/// ones. Each sender's lost refs start after their own last surviving message.
+#[test]
+fn lost_refs_extend_from_each_senders_last_survivor_to_the_recovery() {
+    let mut shard = Shard::new();
+    fill_queue(&mut shard, 1..=2);
+    shard.accept("carol", "bob", item(1));
+    let snapshot = shard.snapshot();
+    let mut lost = vec![shard.accept("alice", "bob", item(3))];
+    shard.now_ms += 1_000;
+    lost.push(shard.accept("alice", "bob", item(4)));
+    shard.now_ms += 1_000;
+    shard.recover_from(snapshot);
+
+    let resumed = first_ref(shard.now_ms);
+    for (sender, position) in [("alice", 3), ("carol", 2), ("dave", 1)] {
+        let item = SendItem {
+            id: "new".into(),
+            ..item(position)
+        };
+        assert_eq!(shard.accept(sender, "bob", item), resumed);
+    }
+    // Later messages must not make the shard forget the survivors.
+    shard.now_ms += 1_000;
+    shard.accept("eve", "bob", item(1));
+    let mut status = |seq| shard.send_one("alice", "bob", status_query(9, seq));
+    assert!(
+        lost.into_iter()
+            .all(|seq| status(seq) == Ok(Status::Expired))
+    );
+    assert_eq!([ref_at(2), resumed].map(status), [Err(Code::IdTooOld); 2]);
+
+    shard
+        .ack("bob", 1, shard.user("bob").queue.last_seq())
+        .unwrap();
+    let lost = shard
+        .outbox()
+        .into_iter()
+        .map(|(_, item)| receipt(item).lost);
+    let expected = [3, 2, 1, 1].map(|first| {
+        [Range {
+            first: ref_at(first),
+            last: resumed - 1,
+        }]
+    });
+    assert_eq!(lost.collect::<Vec<_>>(), expected);
 }
 
 /// Surviving receipts are delivered first. Devices are then notified that some receipts were lost,
@@ -239,10 +287,7 @@ fn devices_are_notified_of_lost_receipts() {
     shard.relay_outbox();
     assert_eq!(read(&shard, 1), (lost_revision, vec![lost_revision + 1]));
     assert_eq!(read(&shard, lost_revision), (0, vec![lost_revision + 1]));
-    assert_eq!(
-        shard.execute(receipt_ack("alice", 1, lost_revision)),
-        Ok(false)
-    );
+    shard.ack_receipts("alice", 1, lost_revision);
 }
 
 /// The lost replicas had recreated one account and created another. Accounts created after the
@@ -266,7 +311,10 @@ fn accounts_created_after_recovery_do_not_reuse_numbers() {
             new_user.devices[0].device > lost.devices[0].device,
             "{user_id}"
         );
-        assert!(new_user.next_revision >= lost.next_revision, "{user_id}");
+        assert!(
+            new_user.receipts.next_revision >= lost.receipts.next_revision,
+            "{user_id}"
+        );
     }
 }
 
@@ -286,7 +334,7 @@ fn group_receipts_survive_recovery() {
     );
     shard.drain_outbox();
     let ack_all = |shard: &mut Shard, user: &str| {
-        let last = shard.user(user).next_seq - 1;
+        let last = shard.user(user).queue.next_seq - 1;
         assert_eq!(shard.ack(user, 1, last), Ok((last, false)));
         shard.drain_outbox();
     };
@@ -302,7 +350,7 @@ fn group_receipts_survive_recovery() {
         shard.send_one("alice", GROUP, item(2)),
         Ok(Status::Accepted)
     );
-    let group_seq = shard.user(GROUP).next_seq - 1;
+    let group_seq = shard.group(GROUP).unwrap().next_seq - 1;
     shard.drain_outbox();
     for user in ["bob", "carol", "dave"] {
         assert_eq!(
@@ -318,7 +366,7 @@ fn group_receipts_survive_recovery() {
     for user in ["bob", "carol", "dave"] {
         // Group notices have arrived in the meantime.
         ack_all(&mut shard, user);
-        let read = read_in_group(user, shard.user(user).next_seq - 1, group_seq);
+        let read = read_in_group(user, shard.user(user).queue.next_seq - 1, group_seq);
         assert_eq!(shard.execute(read), Ok(false));
         shard.drain_outbox();
     }

@@ -156,8 +156,8 @@ fn only_service_accounts_manage_app_groups() {
     }
     let (_, members) = shard.reader().group(TEAM.into()).unwrap();
     let members: Vec<_> = members
-        .iter()
-        .map(|(_, row)| (&row.user[..], row.role()))
+        .values()
+        .map(|row| (&row.user[..], row.role()))
         .collect();
     let member = GroupRole::Member;
     assert_eq!(members, [("alice", member), ("bob", member)]);

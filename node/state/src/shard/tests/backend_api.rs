@@ -14,6 +14,7 @@ use roost_proto::v1::{
 
 use super::app_users::{add_user, change_service, log_in};
 use super::counter_invariants::assert_counters_match_rows;
+use crate::rows::{self, View as _};
 use crate::shard::read::authorized_queries::filter_ephemeral;
 use crate::testing::shard_fixture::*;
 
@@ -97,10 +98,9 @@ fn allow_pair(shard: &mut Shard, first: &str, second: &str) {
 }
 
 fn list(shard: &Shard, owner: &str, list: AccessList) -> Vec<String> {
-    let rows = shard
-        .reader()
-        .access_list(UserRef::new(owner), list, "", usize::MAX);
-    rows.unwrap().into_iter().map(|(user, _)| user).collect()
+    let reader = shard.reader();
+    let rows = reader.scan(rows::Access, (UserRef::new(owner), list));
+    rows.map(|row| row.unwrap().0.2).collect()
 }
 
 fn events(shard: &Shard) -> Vec<Event> {
@@ -239,12 +239,14 @@ fn one_user_cannot_crowd_out_other_events() {
     for position in 1..=64 {
         shard.send_one(EVE, SHOP, item(position)).ok();
         shard.send_one(EVE, EVE, item(position)).unwrap();
-        let seq = shard.user(EVE).next_seq - 1;
+        let seq = shard.user(EVE).queue.next_seq - 1;
         shard.ack(EVE, 1, seq).unwrap();
         run(&mut shard, read(EVE, 1, SHOP, seq));
     }
     shard.send_one(SHOP, ANN, item(1)).unwrap();
-    shard.ack(ANN, 1, shard.user(ANN).next_seq - 1).unwrap();
+    shard
+        .ack(ANN, 1, shard.user(ANN).queue.next_seq - 1)
+        .unwrap();
     run(&mut shard, restrict(AccessList::Bans, ANN, true));
     let events = events(&shard);
     assert!(matches!(&events[events.len() - 2], Event::Receipt(it) if it.peer == ANN));
@@ -269,12 +271,12 @@ fn deletion(position: u64, author: &str, seq: u64) -> SendItem {
 #[test]
 fn mute_ends_and_allows_deleting_own_messages() {
     let mut shard = restricted_app();
-    let seq = shard.user(TEAM).next_seq;
+    let seq = shard.group(TEAM).unwrap().next_seq;
     for user in [EVE, ANN] {
         shard.send_one(user, TEAM, item(1)).unwrap();
     }
     shard.drain_outbox();
-    let queue_ends = |shard: &Shard| [EVE, ANN].map(|user| shard.user(user).next_seq);
+    let queue_ends = |shard: &Shard| [EVE, ANN].map(|user| shard.user(user).queue.next_seq);
     let [eve, ann] = queue_ends(&shard);
     let mute = moderate(Restrict(Restriction {
         list: AccessList::Mutes.into(),
@@ -309,7 +311,7 @@ fn backend_moderates_an_app_users_group_but_not_its_phone_users() {
         in_group(FORUM, ANN, Action::Invite("code".into())),
     );
     for (author, expected) in [(EVE, Ok(false)), (PHONE, Err(Code::Forbidden))] {
-        let delete = moderate_in(FORUM, DeleteMessage(shard.user(FORUM).next_seq));
+        let delete = moderate_in(FORUM, DeleteMessage(shard.group(FORUM).unwrap().next_seq));
         shard.send_one(author, FORUM, item(1)).unwrap();
         assert_eq!(shard.execute(delete), expected);
     }
@@ -335,7 +337,7 @@ fn backend_moderates_an_app_users_group_but_not_its_phone_users() {
     assert_eq!(shard.reader().group(FORUM.into()).unwrap().1.len(), 2);
     run(&mut shard, moderate_in(FORUM, DeleteGroup(true)));
     let (_, members) = shard.reader().group(FORUM.into()).unwrap();
-    assert!(matches!(&members[..], [(_, member)] if member.user == PHONE));
+    assert!(members.values().map(|member| &member.user).eq([PHONE]));
 }
 
 #[test]
@@ -348,7 +350,7 @@ fn ban_outlasts_the_account_and_the_last_member() {
     }
     run(&mut shard, add_user(EVE, None));
     run(&mut shard, edit(adding(&[EVE])));
-    assert_eq!(shard.reader().group(TEAM.into()).unwrap().1, []);
+    assert!(shard.reader().group(TEAM.into()).unwrap().1.is_empty());
     run(&mut shard, restrict(AccessList::Bans, EVE, false));
     run(&mut shard, edit(adding(&[EVE])));
     assert_eq!(shard.send_one(EVE, TEAM, item(2)), Ok(Status::Accepted));
@@ -386,14 +388,18 @@ fn admin_posts_to_read_only_group_unless_muted_and_cannot_change_it() {
 #[test]
 fn deleted_message_leaves_every_queue() {
     let mut shard = restricted_app();
-    let seq = shard.user(TEAM).next_seq;
+    let seq = shard.group(TEAM).unwrap().next_seq;
     assert_eq!(
         shard.execute(moderate(DeleteMessage(seq))),
         Err(Code::NotFound)
     );
     shard.send_one(EVE, TEAM, item(1)).unwrap();
     run(&mut shard, moderate(DeleteMessage(seq)));
-    assert_eq!(shard.user(TEAM).next_seq, seq + 2, "a retry sends nothing");
+    assert_eq!(
+        shard.group(TEAM).unwrap().next_seq,
+        seq + 2,
+        "a retry sends nothing"
+    );
     assert!(!super::history::has_body(&shard));
 }
 
@@ -402,8 +408,8 @@ fn deleted_group_leaves_no_members_or_mutes() {
     let mut shard = restricted_app();
     run(&mut shard, restrict(AccessList::Mutes, EVE, true));
     run(&mut shard, moderate(DeleteGroup(true)));
-    assert_eq!(shard.reader().user(TEAM.into()).unwrap(), None);
-    assert_eq!(shard.reader().memberships(ANN.into()).unwrap(), []);
+    assert_eq!(shard.group(TEAM), None);
+    assert_eq!(shard.named(rows::Membership, ANN), []);
     assert!(list(&shard, TEAM, AccessList::Mutes).is_empty());
     let mut removal = GroupEdit::default();
     removal.remove.push(EVE.into());
@@ -466,7 +472,7 @@ fn id_from_before_an_erasure_is_not_reported_as_delivered() {
 #[test]
 fn edits_do_not_evade_deletion() {
     let mut shard = restricted_app();
-    let seq = shard.user(TEAM).next_seq;
+    let seq = shard.group(TEAM).unwrap().next_seq;
     let edit = |position, incarnation| {
         let target = Reference {
             relation: Relation::Edit.into(),
@@ -491,7 +497,7 @@ fn events_pass_an_idle_device_and_leave_room_for_messages() {
         let mut shard = restricted_app();
         shard.limits.queue_entries_max = 32;
         shard.add(SHOP, "idle");
-        let first_seq = shard.user(SHOP).next_seq;
+        let first_seq = shard.user(SHOP).queue.next_seq;
         for _ in 0..50 {
             let mut removal = GroupEdit::default();
             removal.remove.push(EVE.into());
@@ -502,10 +508,15 @@ fn events_pass_an_idle_device_and_leave_room_for_messages() {
                 );
             }
             if is_webhook_up {
-                shard.ack(SHOP, 1, shard.user(SHOP).next_seq - 1).unwrap();
+                shard
+                    .ack(SHOP, 1, shard.user(SHOP).queue.next_seq - 1)
+                    .unwrap();
             }
         }
-        assert_eq!(shard.user(SHOP).next_seq == first_seq + 50, is_webhook_up);
+        assert_eq!(
+            shard.user(SHOP).queue.next_seq == first_seq + 50,
+            is_webhook_up
+        );
         assert_eq!(shard.send_one(ANN, SHOP, item(1)), Ok(Status::Accepted));
     }
 }
@@ -517,7 +528,7 @@ fn abusive_owner() -> (Shard, u64) {
     let mut shard = restricted_app();
     shard.limits.restricts_app_users = false;
     run(&mut shard, create_group(FORUM, EVE, &[ANN]));
-    let seq = shard.user(FORUM).next_seq;
+    let seq = shard.group(FORUM).unwrap().next_seq;
     shard.send_one(EVE, FORUM, item(1)).unwrap();
     shard.drain_outbox();
     (shard, seq)
@@ -542,14 +553,18 @@ fn deletion_reaches_those_who_have_left_until_they_are_forgotten() {
             shard.execute(remove_from_forum(by, user)).unwrap();
         }
         run(&mut shard, create_group(FORUM, EVE, &[]));
-        let queue_end = shard.user(ANN).next_seq;
+        let queue_end = shard.user(ANN).queue.next_seq;
         run(&mut shard, moderate_forum(DeleteMessage(seq)));
-        assert_eq!(shard.user(ANN).next_seq, queue_end + 1, "{removals:?}");
+        assert_eq!(
+            shard.user(ANN).queue.next_seq,
+            queue_end + 1,
+            "{removals:?}"
+        );
         assert!(!super::history::has_body(&shard), "{removals:?}");
         shard.advance_days(31);
         shard.run_jobs();
         assert!(list(&shard, FORUM, AccessList::FormerMembers).is_empty());
-        let exists = shard.reader().user(FORUM.into()).unwrap().is_some();
+        let exists = shard.group(FORUM).is_some();
         assert_eq!(exists, removals.len() == 1);
     }
 }
@@ -575,7 +590,11 @@ fn muted_owner_can_only_leave_and_delete_each_message_once() {
     ] {
         assert_eq!(shard.execute(command), Err(Code::Forbidden));
     }
-    let targets = [(2, seq), (3, seq), (4, shard.user(FORUM).next_seq)];
+    let targets = [
+        (2, seq),
+        (3, seq),
+        (4, shard.group(FORUM).unwrap().next_seq),
+    ];
     let results =
         targets.map(|(it, seq)| shard.send_one(EVE, FORUM, deletion(it, EVE, seq)).is_ok());
     assert_eq!(results, [true, false, false]);
@@ -585,7 +604,6 @@ fn muted_owner_can_only_leave_and_delete_each_message_once() {
 #[test]
 fn backends_deletion_passes_a_block_and_a_full_queue() {
     let mut shard = restricted_app();
-    let seq = shard.user(ANN).next_seq;
     shard.send_one(SHOP, ANN, item(1)).unwrap();
     let block = Command::SetBlocked(SetBlocked {
         user: ANN.into(),
@@ -594,10 +612,10 @@ fn backends_deletion_passes_a_block_and_a_full_queue() {
         blocked: true,
     });
     run(&mut shard, block);
-    shard.limits.queue_entries_max = shard.user(ANN).entries;
+    shard.limits.queue_entries_max = shard.user(ANN).queue.entries;
     // Any account without a phone number has a service account's kind of name.
     for (position, origin) in [(2, SendOrigin::Client), (3, SendOrigin::Backend)] {
-        let mut item = deletion(position, SHOP, seq);
+        let mut item = deletion(position, SHOP, ref_at(1));
         item.body.clear();
         shard.send(Send {
             from: SHOP.into(),
@@ -666,18 +684,18 @@ fn emptied_group_keeps_no_invitation_or_name_and_spares_a_successor() {
             .iter()
             .any(|(_, row)| row.windows(7).any(|it| it == b"private"))
     );
-    let queue_end = shard.user(ANN).next_seq;
+    let queue_end = shard.user(ANN).queue.next_seq;
     run(&mut shard, moderate_forum(DeleteMessage(seq)));
-    assert_eq!(shard.user(ANN).next_seq, queue_end);
+    assert_eq!(shard.user(ANN).queue.next_seq, queue_end);
 }
 
 #[test]
 fn later_repetition_of_a_deletion_is_sent_again() {
     let (mut shard, seq) = abusive_owner();
     for _ in 0..2 {
-        let queue_end = shard.user(ANN).next_seq;
+        let queue_end = shard.user(ANN).queue.next_seq;
         run(&mut shard, moderate_forum(DeleteMessage(seq)));
-        assert_eq!(shard.user(ANN).next_seq, queue_end + 1);
+        assert_eq!(shard.user(ANN).queue.next_seq, queue_end + 1);
         shard.now_ms += 60_000;
     }
 }

@@ -8,6 +8,7 @@ use roost_proto::storage::command::Command;
 use roost_proto::storage::{SetBlocked, SetContact, SetProfile, Subscribe};
 use roost_proto::v1::{Code, Contact, Notice, Status, Subscription, notice};
 
+use crate::rows::{self, View as _};
 use crate::testing::shard_fixture::*;
 
 const ACTIONS: [Subscription; 4] = [
@@ -181,7 +182,7 @@ fn notices_from_other_users_leave_space_for_messages() {
             shard.relay_outbox();
         }
     }
-    assert_eq!(shard.user("bob").entries, 50);
+    assert_eq!(shard.user("bob").queue.entries, 50);
     assert_eq!(
         shard.send_one("alice", "bob", item(1)),
         Ok(Status::Accepted)
@@ -202,7 +203,13 @@ fn sets_and_clears_profile() {
             profile: Some(profile.clone()),
         };
         assert_eq!(shard.execute(Command::SetProfile(set_profile)), Ok(false));
-        assert_eq!(shard.reader().profile("bob".into()).unwrap(), profile);
+        assert_eq!(
+            shard
+                .reader()
+                .get_or_default(rows::Profile, "bob".into())
+                .unwrap(),
+            profile
+        );
     }
 }
 

@@ -1,242 +1,191 @@
 //! Counters stay consistent with the rows under any sequence of commands.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 
 use proptest::prelude::*;
-use roost_base::ids::{OutboxId, UserHash, UserRef};
+use roost_base::ids::{UserHash, UserRef};
 use roost_proto::storage::*;
-use roost_proto::v1::Contact;
+use roost_proto::v1::Code;
 
 use crate::command_generator;
-use crate::shard::accounts::{media, pubsub};
-use crate::shard::queue::entries;
+use crate::rows::{self, View as _};
+use crate::shard::accounts::pubsub;
+use crate::shard::delivery::media;
+use crate::shard::engine::outbox::entry_bytes;
+use crate::shard::queue::{entries, receipt_inbox};
 use crate::shard::{Machine as _, Txn};
-use crate::storage::keys::{self, Key};
-use crate::storage::{Batch as WriteBatch, Column, Read as _, Store as _, value};
+use crate::storage::{Batch as WriteBatch, Store as _};
 use crate::testing::shard_fixture::*;
 
-/// Totals that are either computed from the rows or read from the counters.
+/// Nonzero totals, by their name and by what they are kept for.
 #[derive(Debug, Default, PartialEq)]
-struct Totals {
-    accounts: u64,
-    /// Entry count and bytes per user.
-    queues: BTreeMap<String, (u64, u64)>,
-    /// The same for entries that are kept as history.
-    histories: BTreeMap<String, (u64, u64)>,
-    history_media_bytes: BTreeMap<String, u64>,
-    /// Entry count and bytes per user and holder, for entries that count toward a share.
-    shares: BTreeMap<(String, UserHash), (u64, u64)>,
-    read_marks: BTreeMap<String, u64>,
-    blocked: BTreeMap<String, u32>,
-    chat_states: BTreeMap<String, u32>,
-    contacts: BTreeMap<String, u32>,
-    subscription_requests: BTreeMap<String, u32>,
-    groups: BTreeMap<String, u32>,
-    groups_of_strangers: BTreeMap<String, u32>,
-    /// Number of groups that each inviter has added a user to.
-    inviters: BTreeMap<(String, UserHash), u64>,
-    topics: BTreeMap<String, u32>,
-    /// Item count per topic.
-    items: BTreeMap<(String, String), u32>,
-    published_bytes: BTreeMap<String, u64>,
-    media_bytes: BTreeMap<String, u64>,
-    outbox: BTreeMap<OutboxId, u64>,
-    /// Rows and bytes of copies in all outboxes.
-    all_outboxes: (u64, u64),
-}
+struct Totals(BTreeMap<(&'static str, String), u64>);
 
-/// Scans all rows. Returns the totals computed from the rows and the totals recorded in the
-/// counters.
-fn compute_totals(shard: &Shard) -> (Totals, Totals) {
-    let mut actual = Totals::default();
-    let mut recorded = Totals::default();
-    for (key, row) in shard.rows() {
-        macro_rules! decode {
-            ($type:ty) => {
-                value::decode::<$type>("row", &key, row.clone()).unwrap()
-            };
-        }
-        match Key::decode(Column::State, &key).unwrap() {
-            Key::AppliedState(_) => {
-                let applied = decode!(AppliedState);
-                recorded.accounts = applied.accounts;
-                recorded.all_outboxes = (applied.outbox_rows, applied.outbox_copy_bytes);
-            }
-            Key::User(_, user_id) => {
-                let user = decode!(User);
-                actual.accounts += u64::from(!user.removed && !user.is_group);
-                let queue = (user.entries, user.bytes);
-                recorded.queues.insert(user_id.to_owned(), queue);
-                let history = (user.history_entries, user.history_bytes);
-                recorded.histories.insert(user_id.to_owned(), history);
-                recorded
-                    .read_marks
-                    .insert(user_id.to_owned(), user.read_marks);
-                recorded
-                    .blocked
-                    .insert(user_id.to_owned(), user.blocked_count);
-            }
-            Key::AccountSettings(_, user_id) => {
-                let row = decode!(AccountSettings);
-                recorded
-                    .chat_states
-                    .insert(user_id.to_owned(), row.chat_states);
-                recorded.contacts.insert(user_id.to_owned(), row.contacts);
-                recorded
-                    .subscription_requests
-                    .insert(user_id.to_owned(), row.subscription_requests);
-                recorded
-                    .groups
-                    .insert(user_id.to_owned(), row.groups + row.app_groups);
-                let stranger_groups = row.groups_added_by_strangers;
-                recorded
-                    .groups_of_strangers
-                    .insert(user_id.to_owned(), stranger_groups);
-                recorded.topics.insert(user_id.to_owned(), row.topics);
-                let bytes = row.published_bytes;
-                recorded.published_bytes.insert(user_id.to_owned(), bytes);
-                recorded
-                    .media_bytes
-                    .insert(user_id.to_owned(), row.media_bytes);
-                recorded
-                    .history_media_bytes
-                    .insert(user_id.to_owned(), row.history_media_bytes);
-            }
-            Key::Entry(_, user_id, seq) => {
-                let entry = decode!(Entry);
-                let bytes = entries::entry_bytes(entry.envelope.as_ref().unwrap());
-                let is_history = seq <= shard.user(user_id.as_str()).history_seq;
-                let totals = if is_history {
-                    &mut actual.histories
-                } else {
-                    &mut actual.queues
-                };
-                let queue = totals.entry(user_id.to_owned()).or_default();
-                *queue = (queue.0 + 1, queue.1 + bytes);
-                if let Some(holder) = entries::holder(&entry).filter(|_| !is_history) {
-                    let share = actual
-                        .shares
-                        .entry((user_id.to_owned(), holder))
-                        .or_default();
-                    *share = (share.0 + 1, share.1 + bytes);
-                }
-            }
-            Key::QueueShare(_, user_id, from) => {
-                let share = decode!(QueueShare);
-                let share = (share.entries, share.bytes);
-                recorded.shares.insert((user_id.to_owned(), from), share);
-            }
-            Key::ReadMark(_, user_id, _) => {
-                *actual.read_marks.entry(user_id.to_owned()).or_default() += 1
-            }
-            Key::Block(_, user_id, _) => {
-                *actual.blocked.entry(user_id.to_owned()).or_default() += 1
-            }
-            Key::ChatState(_, user_id, _) => {
-                *actual.chat_states.entry(user_id.to_owned()).or_default() += 1
-            }
-            Key::Contact(_, user_id, _) => {
-                let counts = if decode!(Contact).is_listed {
-                    &mut actual.contacts
-                } else {
-                    &mut actual.subscription_requests
-                };
-                *counts.entry(user_id.to_owned()).or_default() += 1;
-            }
-            Key::Membership(_, user_id, _) => {
-                let row = decode!(MembershipRow);
-                *actual.groups.entry(user_id.to_owned()).or_default() += 1;
-                let stranger_groups = actual.groups_of_strangers.entry(user_id.to_owned());
-                *stranger_groups.or_default() += u32::from(row.is_inviter_stranger);
-                if let Ok(inviter) = <[u8; 16]>::try_from(&row.inviter_hash[..]) {
-                    let inviter = (user_id.to_owned(), UserHash(inviter));
-                    *actual.inviters.entry(inviter).or_default() += 1;
-                }
-            }
-            Key::InviterShare(_, user_id, inviter) => {
-                let share = decode!(Number).number;
-                recorded
-                    .inviters
-                    .insert((user_id.to_owned(), inviter), share);
-            }
-            Key::Topic(_, user_id, topic) => {
-                *actual.topics.entry(user_id.to_owned()).or_default() += 1;
-                let items = decode!(TopicRow).items;
-                recorded
-                    .items
-                    .insert((user_id.to_owned(), topic.into()), items);
-            }
-            Key::Item(_, user_id, topic, id) => {
-                let bytes = pubsub::item_bytes(id, &decode!(ItemRow));
-                *actual
-                    .published_bytes
-                    .entry(user_id.to_owned())
-                    .or_default() += bytes;
-                let topic = (user_id.to_owned(), topic.into());
-                *actual.items.entry(topic).or_default() += 1;
-            }
-            Key::Media(_, user_id, _) => {
-                let bytes = media::charged_bytes(&decode!(Media));
-                *actual.media_bytes.entry(user_id.to_owned()).or_default() += bytes;
-                if decode!(Media).is_history {
-                    *actual
-                        .history_media_bytes
-                        .entry(user_id.to_owned())
-                        .or_default() += bytes;
-                }
-            }
-            Key::Outbox(_, destination, _) => *actual.outbox.entry(destination).or_default() += 1,
-            Key::OutboxHead(_, destination) => {
-                let head = decode!(OutboxHead);
-                recorded.outbox.insert(destination, head.rows);
-                actual.all_outboxes.0 += head.rows;
-                actual.all_outboxes.1 += head.copy_bytes;
-            }
-            _ => {}
+impl Totals {
+    fn add(&mut self, name: &'static str, of: impl Debug, amount: impl Into<u64>) {
+        let amount = amount.into();
+        if amount > 0 {
+            *self.0.entry((name, format!("{of:?}"))).or_default() += amount;
         }
     }
-    (actual.without_zeros(), recorded.without_zeros())
+
+    fn count(&mut self, name: &'static str, of: impl Debug) {
+        self.add(name, of, true);
+    }
 }
 
 /// Asserts that the counters of each user, and their sums, match the rows.
 pub(super) fn assert_counters_match_rows(shard: &Shard) {
-    let (actual, recorded) = compute_totals(shard);
-    assert_eq!(actual, recorded);
-    let applied = shard.reader().applied().unwrap();
-    let queues = actual.queues.values();
-    let sums = queues.fold((0, 0), |sum, queue| (sum.0 + queue.0, sum.1 + queue.1));
-    assert_eq!(sums, (applied.queued_entries, applied.queued_bytes));
-    let history_bytes = actual.histories.values().map(|history| history.1);
-    assert_eq!(history_bytes.sum::<u64>(), applied.history_bytes);
+    let mut actual = Totals::default();
+    count_messages(shard, &mut actual);
+    count_account_rows(shard, &mut actual);
+    assert_eq!(actual, recorded_totals(shard));
 }
 
-impl Totals {
-    fn without_zeros(mut self) -> Self {
-        self.queues.retain(|_, queue| *queue != (0, 0));
-        self.histories.retain(|_, history| *history != (0, 0));
-        for counts in [
-            &mut self.read_marks,
-            &mut self.published_bytes,
-            &mut self.media_bytes,
-            &mut self.history_media_bytes,
-        ] {
-            counts.retain(|_, count| *count > 0);
-        }
-        for counts in [
-            &mut self.blocked,
-            &mut self.chat_states,
-            &mut self.contacts,
-            &mut self.subscription_requests,
-            &mut self.groups,
-            &mut self.groups_of_strangers,
-            &mut self.topics,
-        ] {
-            counts.retain(|_, count| *count > 0);
-        }
-        self.items.retain(|_, count| *count > 0);
-        self.outbox.retain(|_, count| *count > 0);
-        self
+fn recorded_totals(shard: &Shard) -> Totals {
+    let mut totals = Totals::default();
+    let applied = shard.reader().applied().unwrap();
+    totals.add("accounts", (), applied.accounts);
+    totals.add("entries", (), applied.queued_entries);
+    totals.add("bytes", (), applied.queued_bytes);
+    totals.add("history bytes", (), applied.history_bytes);
+    totals.add("receipt bytes", (), applied.receipt_bytes);
+    totals.add("outbox rows", (), applied.outbox_rows);
+    totals.add("copy bytes", (), applied.outbox_copy_bytes);
+    for (id, user) in shard.all(rows::User) {
+        totals.add("entries", &id, user.queue.entries);
+        totals.add("bytes", &id, user.queue.bytes);
+        totals.add("withheld", &id, user.queue.withheld);
+        totals.add("history entries", &id, user.history.entries);
+        totals.add("history bytes", &id, user.history.bytes);
+        totals.add("receipt bytes", &id, user.receipts.bytes);
+        totals.add("read marks", &id, user.read_marks);
+        totals.add("blocked", &id, user.blocked_count);
     }
+    for (id, row) in shard.all(rows::Settings) {
+        totals.add("chat states", &id, row.chat_states);
+        totals.add("contacts", &id, row.contacts);
+        totals.add("subscription requests", &id, row.subscription_requests);
+        totals.add("groups", &id, row.groups + row.app_groups);
+        totals.add("groups of strangers", &id, row.groups_added_by_strangers);
+        totals.add("topics", &id, row.topics);
+        totals.add("published bytes", &id, row.published_bytes);
+        totals.add("media bytes", &id, row.media_bytes);
+        totals.add("history media bytes", &id, row.history_media_bytes);
+    }
+    for (key, share) in shard.all(rows::QueueShare) {
+        totals.add("share entries", &key, share.entries);
+        totals.add("share bytes", &key, share.bytes);
+    }
+    for (key, share) in shard.all(rows::InviterShare) {
+        totals.add("groups of inviter", key, share.number);
+    }
+    for (key, topic) in shard.all(rows::Topic) {
+        totals.add("items", key, topic.items);
+    }
+    for (destination, head) in shard.all(rows::OutboxHead) {
+        totals.add("outbox rows", destination, head.rows);
+    }
+    assert!(
+        shard
+            .all(rows::QueueShare)
+            .iter()
+            .all(|it| it.1.entries > 0)
+    );
+    assert!(
+        shard
+            .all(rows::InviterShare)
+            .iter()
+            .all(|it| it.1.number > 0)
+    );
+    totals
+}
+
+fn count_messages(shard: &Shard, totals: &mut Totals) {
+    for ((id, seq), entry) in shard.all(rows::Entry) {
+        let bytes = entry_bytes(entry.envelope.as_ref().unwrap());
+        if seq <= shard.user(&id).history.seq {
+            totals.count("history entries", &id);
+            totals.add("history bytes", &id, bytes);
+            totals.add("history bytes", (), bytes);
+            continue;
+        }
+        totals.count("entries", &id);
+        totals.count("entries", ());
+        totals.add("bytes", &id, bytes);
+        totals.add("bytes", (), bytes);
+        if let Some(holder) = entries::holder(&entry) {
+            totals.count("share entries", (&id, holder));
+            totals.add("share bytes", (&id, holder), bytes);
+        }
+    }
+    for ((id, ..), _) in shard.all(rows::Withheld) {
+        let user = shard.user(&id);
+        assert!(
+            user.removed || user.cleanup.expiry_due_ms > 0,
+            "it would never expire"
+        );
+        totals.count("withheld", id);
+    }
+    for ((id, _), row) in shard.all(rows::Receipt) {
+        let bytes = receipt_inbox::receipt_bytes(&row.receipt.unwrap());
+        totals.add("receipt bytes", id, bytes);
+        totals.add("receipt bytes", (), bytes);
+    }
+    for ((id, _), _) in shard.all(rows::ReadMark) {
+        totals.count("read marks", id);
+    }
+    for ((destination, _), _) in shard.all(rows::Outbox) {
+        totals.count("outbox rows", destination);
+        totals.count("outbox rows", ());
+    }
+    for (_, head) in shard.all(rows::OutboxHead) {
+        totals.add("copy bytes", (), head.copy_bytes);
+    }
+}
+
+fn count_account_rows(shard: &Shard, totals: &mut Totals) {
+    for (_, user) in shard.all(rows::User) {
+        totals.add("accounts", (), !user.removed);
+    }
+    for ((id, _), ()) in shard.all(rows::Block) {
+        totals.count("blocked", id);
+    }
+    for ((id, _), _) in shard.all(rows::ChatState) {
+        totals.count("chat states", id);
+    }
+    for ((id, _), contact) in shard.all(rows::Contact) {
+        totals.add("contacts", &id, contact.is_listed);
+        totals.add("subscription requests", &id, !contact.is_listed);
+    }
+    for ((id, _), row) in shard.all(rows::Membership) {
+        totals.count("groups", &id);
+        totals.add("groups of strangers", &id, row.is_inviter_stranger);
+        if let Ok(inviter) = row.inviter_hash[..].try_into() {
+            totals.count("groups of inviter", (id, UserHash(inviter)));
+        }
+    }
+    for ((id, _), _) in shard.all(rows::Topic) {
+        totals.count("topics", id);
+    }
+    for ((id, topic, item), row) in shard.all(rows::Item) {
+        totals.add("published bytes", &id, pubsub::item_bytes(&item, &row));
+        totals.count("items", (id, topic));
+    }
+    for ((id, _), row) in shard.all(rows::Media) {
+        totals.add("media bytes", &id, media::charged_bytes(&row));
+        if row.is_history {
+            totals.add("history media bytes", &id, media::charged_bytes(&row));
+        }
+    }
+}
+
+fn apply(shard: &Shard, batch: &Batch) -> Vec<Outcome> {
+    let mut txn = Txn::new(&shard.store, STATE_PREFIX);
+    let outcomes = shard.machine.apply(&mut txn, batch).unwrap().outcomes;
+    shard.store.write(WriteBatch(txn.into_ops())).unwrap();
+    outcomes
 }
 
 proptest! {
@@ -246,21 +195,59 @@ proptest! {
     fn counters_match_rows_after_random_commands(
         bytes in prop::collection::vec(any::<u8>(), 0..4000),
     ) {
-        let shard = Shard::empty();
+        let mut shard = Shard::empty();
         let log = command_generator::generate_log(&bytes, 150);
         let mut rest = &log[..];
         while let Some(batch) = command_generator::next_batch(&mut rest, 4) {
-            let mut txn = Txn::new(&shard.store, STATE_PREFIX);
-            shard.machine.apply(&mut txn, &batch).unwrap();
-            shard.store.write(WriteBatch(txn.into_ops())).unwrap();
+            apply(&shard, &batch);
         }
         assert_counters_match_rows(&shard);
-        for user_id in command_generator::USERS {
-            if shard.reader().user(UserRef::new(user_id)).unwrap().is_none() {
-                let rows = keys::rows_of_user(STATE_PREFIX, UserRef::new(user_id)).into_iter()
-                    .map(|range| shard.store.scan(Column::State, range));
-                prop_assert_eq!(rows.flatten().count(), 0, "{}", user_id);
+        // A recovery must keep the invariants of any state.
+        shard.renumber();
+        let reader = shard.reader();
+        for user_id in command_generator::USERS.map(UserRef::new) {
+            let is_group = reader.get(rows::Group, user_id).unwrap().is_some();
+            if !is_group && reader.user(user_id).unwrap().is_none() {
+                let ranges = rows::TABLES.iter().filter_map(|it| it.rows_of(STATE_PREFIX, user_id));
+                let rows = ranges.flat_map(|range| reader.scan_raw(range));
+                prop_assert_eq!(rows.count(), 0, "{:?}", user_id);
             }
         }
+    }
+
+    /// A command that is rejected as a whole has the same effect as an empty batch.
+    #[test]
+    fn rejected_commands_change_nothing(bytes in prop::collection::vec(any::<u8>(), 0..4000)) {
+        let shard = Shard::empty();
+        let log = command_generator::generate_log(&bytes, 150);
+        let mut rest = &log[..];
+        while let Some(batch) = command_generator::next_batch(&mut rest, 1) {
+            apply(&shard, &Batch { commands: Vec::new(), ..batch.clone() });
+            let before = shard.rows();
+            let batch = Batch { cleanup: None, clock_step_ms: 0, ..batch };
+            let outcome = apply(&shard, &batch).pop().and_then(|it| it.outcome);
+            if let Some(outcome::Outcome::Rejected(error)) = outcome
+                && !is_exception(&batch.commands[0], error.code())
+            {
+                let after = shard.rows();
+                let added = after.iter().filter(|it| !before.contains(it));
+                let changed = added.chain(before.iter().filter(|it| !after.contains(it)));
+                let changed: Vec<_> =
+                    changed.map(|(key, _)| rows::table_of(key).unwrap().name()).collect();
+                prop_assert!(changed.is_empty(), "{changed:?}: {error:?} for {:?}", batch.commands);
+            }
+        }
+    }
+}
+
+/// Whether a rejection is meant to change the state. A wrong PIN or lock code counts as an attempt,
+/// a registration waits for the removal of an abandoned account that it has started, and a forced
+/// lookup is charged beyond the budget.
+fn is_exception(command: &Command, code: Code) -> bool {
+    match (&command.command, code) {
+        (_, Code::Locked) => true,
+        (Some(command::Command::Register(_)), Code::WrongPin | Code::Overloaded) => true,
+        (Some(command::Command::ChargeLookups(it)), Code::TooManyRequests) => it.force,
+        _ => false,
     }
 }

@@ -6,9 +6,9 @@ use roost_proto::storage::command::Command;
 use roost_proto::storage::*;
 use roost_proto::v1::{Code, Kind, Notice, Status, notice};
 
+use crate::rows;
 use crate::shard::LINK_TTL_MS;
-use crate::storage::Column;
-use crate::storage::keys::Key;
+
 use crate::testing::shard_fixture::*;
 
 fn create_link(by_device: u32, code: &'static str) -> Command {
@@ -145,12 +145,12 @@ fn notice_does_not_generate_or_delay_receipts() {
     assert_eq!(add_device(&mut shard, link_device("laptop", "code")), Ok(2));
     fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 2, 2), Ok((2, false)));
-    assert_eq!(pending_receipts(&shard), [delivered("alice", 2)]);
+    assert_eq!(pending_receipts(&shard), [delivered("alice", 1)]);
     assert_eq!(shard.execute(read("bob", 2, "", 1)), Err(Code::Invalid));
     shard.now_ms += TTL_MS + DAY_MS;
     assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
     assert_eq!(shard.seqs("bob"), [0; 0]);
-    assert_eq!(pending_receipts(&shard), [delivered("alice", 2)]);
+    assert_eq!(pending_receipts(&shard), [delivered("alice", 1)]);
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn downtime_does_not_count_as_idle_time() {
 }
 
 #[test]
-fn message_from_blocked_sender_stays_accepted_forever() {
+fn message_from_blocked_sender_is_never_reported_as_delivered() {
     let mut shard = Shard::new();
     assert_eq!(
         shard.send_one("alice", "bob", item(1)),
@@ -292,7 +292,7 @@ fn message_from_blocked_sender_stays_accepted_forever() {
         assert_eq!(shard.execute(block("alice", true)), Ok(false));
         assert_eq!(shard.user("bob").blocked_count, 1);
     }
-    assert_eq!(shard.reader().blocked("bob".into()).unwrap(), ["alice"]);
+    assert_eq!(shard.named(rows::Block, "bob"), [("alice".into(), ())]);
     assert_eq!(
         shard.send_one("alice", "bob", item(2)),
         Ok(Status::Accepted)
@@ -317,17 +317,11 @@ fn message_from_blocked_sender_stays_accepted_forever() {
     assert_eq!(shard.ack("bob", 1, 4), Ok((4, false)));
     assert_eq!(shard.execute(read("bob", 1, "alice", 4)), Ok(false));
     assert_eq!(shard.send_one("alice", "bob", item(3)), Ok(Status::Read));
-    assert_eq!(
-        shard.send_one("alice", "bob", item(2)),
-        Ok(Status::Accepted)
-    );
-    // The status stays *accepted* even after Bob's account is recreated.
+    assert_eq!(shard.send_one("alice", "bob", item(2)), Ok(Status::Expired));
+    // The status stays the same even after Bob's account is recreated.
     assert_eq!(shard.execute(remove_account("bob")), Ok(false));
     shard.add("bob", "phone");
-    assert_eq!(
-        shard.send_one("alice", "bob", item(2)),
-        Ok(Status::Accepted)
-    );
+    assert_eq!(shard.send_one("alice", "bob", item(2)), Ok(Status::Expired));
 }
 
 #[test]
@@ -359,10 +353,10 @@ fn removing_account_deletes_its_settings() {
     });
     assert_eq!(shard.execute(remove.clone()), Ok(false));
     assert_eq!(shard.execute(remove), Ok(false));
-    let rows = shard.rows();
-    let kinds = rows.iter().map(|(key, _)| Key::decode(Column::State, key));
-    let kinds: Vec<_> = kinds.map(|key| key.unwrap().kind_name()).collect();
-    assert_eq!(kinds, ["applied state", "user", "former account"]);
+    assert_eq!(
+        shard.row_names(),
+        ["Applied row", "User row", "FormerAccount row"]
+    );
 }
 
 /// The laptop must not survive, or get the phone removed, by swapping names with it.

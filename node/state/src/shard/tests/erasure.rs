@@ -1,11 +1,11 @@
 //! After an account is erased, only a keyed hash of its user id remains.
 
+use roost_proto::storage::Trim;
 use roost_proto::storage::command::Command;
-use roost_proto::storage::{FormerAccount, Trim};
 use roost_proto::v1::Code;
 
-use crate::storage::keys::Key;
-use crate::storage::{Column, value};
+use crate::rows::{self, View as _};
+
 use crate::testing::erasure_fixture::{ANN, contains_ann, fetch_remaining, remove_ann};
 use crate::testing::shard_fixture::*;
 
@@ -19,20 +19,15 @@ fn erased_user_appears_only_in_undelivered_items() {
         let rows = shard.rows().into_iter();
         let rows_with_ann = rows.filter(|(key, value)| contains_ann(key) || contains_ann(value));
         rows_with_ann
-            .map(|(key, _)| {
-                Key::decode(Column::State, &key)
-                    .unwrap()
-                    .kind_name()
-                    .to_owned()
-            })
+            .map(|(key, _)| rows::table_of(&key).unwrap().name().to_owned())
             .collect()
     };
-    assert_eq!(rows_with_ann(&shard), ["queue entry", "outbox row"]);
+    assert_eq!(rows_with_ann(&shard), ["Entry row", "Outbox row"]);
     fetch_remaining(&mut shard);
     assert_eq!(rows_with_ann(&shard), [""; 0]);
 
-    let key = Key::FormerAccount(STATE_PREFIX, shard.machine.secret.user_hash(ANN));
-    let load_former_account = || value::get::<FormerAccount>(&shard.store, &key).unwrap();
+    let key = shard.machine.secret.user_hash(ANN);
+    let load_former_account = || shard.reader().get(rows::FormerAccount, key).unwrap();
     let former_account = load_former_account().unwrap();
     assert_eq!(
         (former_account.incarnation, former_account.next_device),
@@ -62,9 +57,6 @@ fn multi_step_removal_ends_in_erasure() {
     shard.add("bob", "phone");
     let bob = shard.user("bob");
     assert_eq!((bob.incarnation, bob.devices[0].device), (2, 2));
-    let key = Key::FormerAccount(STATE_PREFIX, shard.machine.secret.user_hash("bob"));
-    assert_eq!(
-        value::get::<FormerAccount>(&shard.store, &key).unwrap(),
-        None
-    );
+    let key = shard.machine.secret.user_hash("bob");
+    assert_eq!(shard.reader().get(rows::FormerAccount, key).unwrap(), None);
 }

@@ -5,19 +5,17 @@ use roost_base::ids::{ShardId, UserRef};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{
-    GroupEdit, GroupReceipts, MarkRead, OutboxHead, SendItem, SetBlocked, SetContact,
-};
+use roost_proto::storage::{GroupEdit, GroupReceipts, MarkRead, SendItem, SetBlocked, SetContact};
 use roost_proto::v1::{
     Code, Envelope, GroupMember, GroupNotice, GroupRole, Kind, Notice, Receipt, Status, notice,
 };
 
+use crate::rows::{self, View as _};
 use crate::shard::engine::outbox::COPIES_MAX;
-use crate::shard::groups::group_receipts::{MEMBERS_MAX, count};
+use crate::shard::groups::group_receipts::count;
 use crate::shard::groups::management::NAMES_MAX;
-use crate::shard::to_group_member;
-use crate::storage::keys::Key;
-use crate::storage::{Batch as WriteBatch, Column, Store as _, value};
+use crate::shard::{MEMBERS_MAX, to_group_member};
+
 use crate::testing::shard_fixture::*;
 
 /// Returns a shard on which Alice has created a group with Bob and Carol. Dave has an account but
@@ -79,10 +77,7 @@ fn set_role(actor: &str, user: &str, role: GroupRole) -> Command {
 
 fn members(shard: &Shard) -> Vec<GroupMember> {
     let (_, members) = shard.reader().group(GROUP.into()).unwrap();
-    members
-        .iter()
-        .map(|(_, row)| to_group_member(row))
-        .collect()
+    members.values().map(to_group_member).collect()
 }
 
 fn queue(shard: &Shard, user: &str) -> Vec<Envelope> {
@@ -119,11 +114,7 @@ fn notices(shard: &Shard, user: &str) -> Vec<notice::Notice> {
 }
 
 fn memberships(shard: &Shard, user: &str) -> Vec<(String, String)> {
-    let rows = shard
-        .reader()
-        .memberships(UserRef::new(user))
-        .unwrap()
-        .into_iter();
+    let rows = shard.named(rows::Membership, user).into_iter();
     rows.map(|(group, row)| (group, row.name)).collect()
 }
 
@@ -204,11 +195,8 @@ fn changes_notify_members_and_update_memberships() {
 fn first_read_mark_accepts_group_on_all_devices() {
     let mut shard = shard_with_group();
     shard.add("bob", "laptop");
-    let is_message_request = |shard: &Shard, user| {
-        shard.reader().memberships(UserRef::new(user)).unwrap()[0]
-            .1
-            .is_message_request
-    };
+    let is_message_request =
+        |shard: &Shard, user| shard.named(rows::Membership, user)[0].1.is_message_request;
     assert!(!is_message_request(&shard, "alice"));
     assert!(is_message_request(&shard, "bob"));
 
@@ -352,7 +340,7 @@ fn roles_restrict_changes_but_anyone_may_leave() {
     assert_eq!(members(&shard), [member("bob", GroupRole::Owner)]);
     assert_eq!(shard.execute(change("bob", &[], &["bob"])), Ok(false));
     shard.drain_outbox();
-    assert_eq!(shard.reader().user(GROUP.into()).unwrap(), None);
+    assert_eq!(shard.group(GROUP), None);
     assert_eq!(members(&shard), []);
     assert_eq!(shard.send_one("bob", GROUP, item(1)), Err(Code::NotFound));
 }
@@ -490,7 +478,7 @@ fn sender_gets_receipt_once_all_members_have_message() {
     assert_eq!(group_receipts(&shard, "alice"), []);
     let receipts: GroupReceipts = shard
         .reader()
-        .group_receipts(GROUP.into(), 3)
+        .get(rows::GroupReceipts, (GROUP.into(), 3))
         .unwrap()
         .unwrap();
     assert_eq!(
@@ -557,7 +545,7 @@ fn full_queue_retains_undelivered_group_messages() {
     );
     let last = *shard.seqs("bob").last().unwrap();
     assert_eq!(shard.ack("bob", 2, last), Ok((last, false)));
-    shard.limits.queue_entries_max = shard.user("bob").entries;
+    shard.limits.queue_entries_max = shard.user("bob").queue.entries;
     while shard.send_one("dave", "bob", item(1)) == Err(Code::Overloaded) {}
     assert_eq!(messages(&shard, "bob").len(), 1);
 }
@@ -625,17 +613,12 @@ fn enforces_member_limit() {
 fn removing_and_leaving_succeed_with_full_outbox() {
     let mut shard = shard_with_group();
     let fill_outbox = |shard: &Shard, rows| {
-        let key = Key::OutboxHead(STATE_PREFIX, ShardId(0).copy_outbox()).encode();
-        let head: OutboxHead = value::get(
-            &shard.store,
-            &Key::OutboxHead(STATE_PREFIX, ShardId(0).copy_outbox()),
-        )
-        .unwrap()
-        .unwrap();
-        let mut writes = WriteBatch::default();
-        let full_head = OutboxHead { rows, ..head };
-        writes.put(Column::State, key.clone(), value::encode(&key, &full_head));
-        shard.store.write(writes).unwrap();
+        let outbox = ShardId(0).copy_outbox();
+        shard.edit(|txn| {
+            let mut head = txn.modify(rows::OutboxHead, outbox).unwrap().unwrap();
+            head.next_number += rows - head.rows;
+            head.rows = rows;
+        });
     };
     let rename = || group_command("alice", false, "Enemies", &[], &[]);
     fill_outbox(&shard, COPIES_MAX);
@@ -656,7 +639,9 @@ fn removing_and_leaving_succeed_with_full_outbox() {
     assert_eq!(shard.execute(change("alice", &[], &["carol"])), Ok(false));
     assert_eq!(shard.execute(change("bob", &[], &["bob"])), Ok(false));
     assert_eq!(members(&shard).len(), 1);
-    shard.relay_outbox();
+    // The outbox is not trimmed, because most of the rows that its head counts do not exist.
+    let outbox = ShardId(0).copy_outbox();
+    shard.apply_one(inbound(outbox, shard.outbox_of(outbox)));
     for user in ["bob", "carol"] {
         assert_eq!(memberships(&shard, user), []);
     }
@@ -741,11 +726,11 @@ fn new_member_reuses_slot_of_former_member() {
         shard.send_one("alice", GROUP, item(2)),
         Ok(Status::Accepted)
     );
-    let seq = shard.user(GROUP).next_seq - 1;
+    let seq = shard.group(GROUP).unwrap().next_seq - 1;
     shard.drain_outbox();
     let receipts = shard
         .reader()
-        .group_receipts(GROUP.into(), seq)
+        .get(rows::GroupReceipts, (GROUP.into(), seq))
         .unwrap()
         .unwrap();
     assert_eq!(receipts.recipients.len(), 1);
@@ -777,7 +762,12 @@ fn receipts_expire_after_30_days_even_in_idle_group() {
         Ok(Status::Accepted)
     );
     let remaining = |shard: &Shard| {
-        let rows = [3, 4].map(|seq| shard.reader().group_receipts(GROUP.into(), seq).unwrap());
+        let rows = [3, 4].map(|seq| {
+            shard
+                .reader()
+                .get(rows::GroupReceipts, (GROUP.into(), seq))
+                .unwrap()
+        });
         rows.map(|receipts| receipts.is_some())
     };
     shard.now_ms += 29 * DAY_MS;
@@ -840,7 +830,7 @@ fn group_notices_count_toward_share_of_originating_user() {
         assert_eq!(shard.execute(create), Ok(false));
         shard.drain_outbox();
     }
-    assert_eq!(shard.user("bob").entries, 45);
+    assert_eq!(shard.user("bob").queue.entries, 45);
     assert_eq!(
         shard.send_one("alice", "bob", item(1)),
         Ok(Status::Accepted)
@@ -857,7 +847,8 @@ fn members_share_a_receipt_row_only_within_a_batch() {
             Ok(Status::Accepted)
         );
         shard.drain_outbox();
-        let acks = ["bob", "carol"].map(|user| ack(user, 1, 1, shard.user(user).next_seq - 1));
+        let acks =
+            ["bob", "carol"].map(|user| ack(user, 1, 1, shard.user(user).queue.next_seq - 1));
         for batch in acks.chunks(batch_size) {
             shard.apply(batch.to_vec());
         }

@@ -20,8 +20,8 @@ fn shard_with_history(count: u64) -> Shard {
     }
     while shard.ack("bob", 1, count).unwrap().1 {}
     shard.drain_outbox();
-    let revision = shard.user("alice").next_revision - 1;
-    shard.execute(receipt_ack("alice", 1, revision)).unwrap();
+    let revision = shard.user("alice").receipts.next_revision - 1;
+    shard.ack_receipts("alice", 1, revision);
     shard
 }
 
@@ -65,12 +65,12 @@ pub(super) fn has_body(shard: &Shard) -> bool {
 fn new_devices_get_both_sides_with_receipts() {
     let mut shard = shard_with_history(2);
     for user in ["alice", "bob"] {
-        assert_eq!(shard.user(user).entries, 0, "history is not queued");
+        assert_eq!(shard.user(user).queue.entries, 0, "history is not queued");
         shard.add(user, "laptop");
         assert_eq!(received_ids(&shard, user), ["m1", "m2"]);
         assert_eq!(shard.user(user).devices[1].history_seq, 2);
     }
-    assert_eq!(shard.receipts("alice")[0].up_to_seq, 2);
+    assert_eq!(shard.receipts("alice")[0].up_to_seq, ref_at(2));
     shard.ack("bob", 2, 2).unwrap();
     assert_eq!(pending_receipts(&shard), []);
 }
@@ -101,11 +101,11 @@ fn rows_are_deleted_after_the_window() {
         }
         shard.now_ms += WINDOW_MS - 1;
         clean_up(&mut shard);
-        assert_eq!(shard.user("alice").history_entries, 5_000);
+        assert_eq!(shard.user("alice").history.entries, 5_000);
         shard.now_ms += WINDOW_MS / 16 + 10_000;
         clean_up(&mut shard);
         assert!(!has_body(&shard));
-        assert_eq!(shard.user("alice").receipt_bytes, 0);
+        assert_eq!(shard.user("alice").receipts.bytes, 0);
     }
 }
 
@@ -142,7 +142,7 @@ fn history_is_bounded_and_takes_no_room_from_waiting_messages() {
         assert_counters_match_rows(&shard);
         (
             results.iter().flatten().count(),
-            shard.user("bob").history_entries,
+            shard.user("bob").history.entries,
         )
     };
     assert_eq!(accepted_count(WINDOW_MS), (accepted_count(0).0, 32));
@@ -201,14 +201,14 @@ fn disabling_history_deletes_it_at_the_next_message() {
     shard.drain_outbox();
     clean_up(&mut shard);
     assert!(!has_body(&shard));
-    assert_eq!(shard.user("bob").history_window, None);
+    assert_eq!(shard.user("bob").history.window, None);
 }
 
 fn revision_of_first_message(relation: Relation, position: u64) -> SendItem {
     let relates_to = Reference {
         relation: relation.into(),
         author: "alice".into(),
-        message_ref: cursor_at(1),
+        message_ref: cursor_at(ref_at(1)),
     };
     SendItem {
         body: Default::default(),
@@ -256,8 +256,8 @@ fn edit_is_retained_behind_a_backlog() {
 #[test]
 fn byte_limit_evicts_only_the_oldest_entries() {
     let mut shard = shard_with_history(20);
-    shard.limits.queue_bytes_max = shard.user("bob").history_bytes;
+    shard.limits.queue_bytes_max = shard.user("bob").history.bytes;
     fill_queue(&mut shard, 21..=21);
     shard.ack("bob", 1, 21).unwrap();
-    assert_eq!(shard.user("bob").history_entries, 19);
+    assert_eq!(shard.user("bob").history.entries, 19);
 }

@@ -8,13 +8,15 @@ use proptest::prelude::*;
 use roost_base::ids::{ReplicaId, ShardId, UserRef};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::*;
-use roost_proto::v1::{Code, Kind, Receipt, Status};
+use roost_proto::v1::{Code, Cursor, Kind, Receipt, Status};
 
-use super::reference_model::{Device, EntryRef, Model};
+use super::reference_model::{Device, Model};
+use crate::rows::{self, View as _};
+use crate::shard::engine::outbox::entry_bytes;
 use crate::shard::{Machine as _, Txn};
-use crate::storage::keys::{Key, StatePrefix};
+use crate::storage::keys::StatePrefix;
 use crate::storage::memory::MemoryStore;
-use crate::storage::{Batch as WriteBatch, Column, Store as _, value};
+use crate::storage::{Batch as WriteBatch, Store as _};
 use crate::testing::shard_fixture::*;
 
 const USERS: [&str; 3] = ["alice", "bob", "carol"];
@@ -145,19 +147,21 @@ struct Fixture {
     model: Model,
     log: Vec<Proposal>,
     ids: Vec<String>,
-    /// Receipt state by (sender, peer, incarnation).
     receipts: ReceiptStates,
     /// State of the stale replica, if there is one.
     stale_replica: Option<StaleReplica>,
     /// Store contents at the start of the log, if the shard was recovered.
     recovered_store: Option<MemoryStore>,
     /// The message assigned to each ref, including lost messages.
-    assigned_refs: BTreeMap<EntryRef, (String, u32, String)>,
+    assigned_refs: BTreeMap<(Chat, u64), (u32, String)>,
     /// Refs of lost messages.
-    lost_refs: Vec<EntryRef>,
+    lost_refs: Vec<(Chat, u64)>,
 }
 
-type ReceiptStates = BTreeMap<(String, String, u64), ReceiptState>;
+/// The scope of a ref, as (sender, recipient, incarnation).
+type Chat = (String, String, u64);
+
+type ReceiptStates = BTreeMap<Chat, ReceiptState>;
 
 struct StaleReplica {
     store: MemoryStore,
@@ -165,12 +169,13 @@ struct StaleReplica {
     receipts: ReceiptStates,
 }
 
-/// A command with the time and limits of its batch.
+/// A command or a receipt ack, with the time and limits of its batch.
 #[derive(Clone, Debug)]
 struct Proposal {
     time_ms: u64,
     limits: Limits,
-    command: Command,
+    command: Option<Command>,
+    receipt_ack: Option<ReceiptAck>,
 }
 
 #[derive(Clone, Default)]
@@ -214,7 +219,8 @@ impl Fixture {
         self.log.push(Proposal {
             time_ms: self.shard.now_ms,
             limits: self.shard.limits,
-            command: command.clone(),
+            command: Some(command.clone()),
+            receipt_ack: None,
         });
         self.shard.apply_one(command)
     }
@@ -373,12 +379,17 @@ impl Fixture {
         let applied_before = self.shard.reader().applied().unwrap();
         let heads = self.shard.reader().outbox_heads().unwrap();
         let lost = std::mem::replace(&mut self.model, stale_replica.model);
-        let messages = lost.messages.keys();
-        let lost_refs = messages.filter(|entry_ref| !self.model.messages.contains_key(*entry_ref));
-        self.lost_refs.extend(lost_refs.cloned());
+        for (entry_ref, message) in &lost.messages {
+            if !self.model.messages.contains_key(entry_ref) {
+                let chat = (message.from.clone(), entry_ref.0.clone(), entry_ref.1);
+                self.lost_refs.push((chat, message.ref_seq));
+            }
+        }
         self.receipts = stale_replica.receipts;
         self.shard.recover_from(stale_replica.store);
         self.model.renumber();
+        // Refs rely on a recovery taking at least a millisecond.
+        self.shard.now_ms += STEP_MS;
         self.model.advance_to(self.shard.now_ms, &self.shard.limits);
         self.recovered_store = Some(self.shard.snapshot());
         self.log.clear();
@@ -459,7 +470,11 @@ impl Fixture {
             user: user.into(),
             device,
             from: from.into(),
-            up_to: Some(roost_proto::v1::Cursor { incarnation, seq }),
+            up_to: Some(Cursor { incarnation, seq }),
+            message_ref: Some(Cursor {
+                incarnation,
+                seq: self.model.last_ref((user.into(), incarnation, seq), from),
+            }),
             ..MarkRead::default()
         };
         assert_eq!(
@@ -470,19 +485,27 @@ impl Fixture {
 
     fn ack_receipts(&mut self, user: &str, device: usize) {
         let (device, ..) = self.lookup_device(user, device);
-        let row = self
-            .shard
-            .reader()
-            .user(UserRef::new(user))
-            .unwrap()
-            .unwrap_or_default();
-        let device_exists = row
-            .devices
-            .iter()
-            .any(|device_exists| device_exists.device == device);
-        let revision = row.next_revision.saturating_sub(1);
-        let result = self.execute(receipt_ack(user, device, revision));
-        assert_eq!(result.is_ok(), device_exists);
+        let load = |shard: &Shard| shard.reader().user(UserRef::new(user)).unwrap();
+        let mut expected = load(&self.shard).unwrap_or_default();
+        let revision = expected.receipts.next_revision.saturating_sub(1);
+        if let Some(index) = expected.device_index(device) {
+            expected.devices[index].receipt_revision = revision;
+        }
+        self.log.push(Proposal {
+            time_ms: self.shard.now_ms,
+            limits: self.shard.limits,
+            command: None,
+            receipt_ack: Some(ReceiptAck {
+                user: user.into(),
+                device,
+                revision,
+            }),
+        });
+        self.shard.ack_receipts(user, device, revision);
+        assert_eq!(
+            load(&self.shard).unwrap_or_default().devices,
+            expected.devices
+        );
     }
 
     fn add_device(&mut self, user: &str, device: &str) {
@@ -546,15 +569,16 @@ impl Fixture {
         let outcome::Outcome::Send(outcome) = self.apply_one(Command::Send(send.clone())) else {
             panic!("expected a send outcome");
         };
-        let actual: Vec<_> = outcome.responses.iter().map(send_result).collect();
+        let result = |it| send_result(it).map(|status| (status, it.message_ref.unwrap()));
+        let actual: Vec<_> = outcome.responses.iter().map(result).collect();
         assert_eq!(actual, expected, "{send:?}");
         for response in outcome.responses {
-            if let Some(entry_ref) = response.message_ref {
-                let entry_ref = (to.to_owned(), entry_ref.incarnation, entry_ref.seq);
-                let message = (from.to_owned(), device, response.id);
+            if let Some(Cursor { incarnation, seq }) = response.message_ref {
+                let chat = (from.to_owned(), to.to_owned(), incarnation);
+                let message = (device, response.id);
                 let first_message = self
                     .assigned_refs
-                    .entry(entry_ref)
+                    .entry((chat, seq))
                     .or_insert(message.clone());
                 assert_eq!(*first_message, message, "message ref assigned twice");
             }
@@ -585,22 +609,28 @@ impl Fixture {
             return;
         };
         assert!(items.is_sorted_by(|a, b| a.0 < b.0));
-        let has_account = |to: &str| self.model.users.get(to).is_some_and(|user| !user.removed);
-        let dropped = items
-            .iter()
-            .filter(|(_, item)| !has_account(&item.to))
-            .count();
+        let mut dropped = 0;
         for (_, item) in &items {
             let receipt = receipt(item.clone());
             record_receipt(&mut self.receipts, &item.to, &receipt);
-            let is_covered = |(peer, incarnation, seq): &&EntryRef| {
-                let is_same_queue = (peer, *incarnation) == (&receipt.peer, receipt.incarnation);
-                is_same_queue && *seq <= receipt.up_to_seq
-            };
-            for (.., seq) in self.lost_refs.iter().filter(is_covered) {
+            let chat = (item.to.clone(), receipt.peer.clone(), receipt.incarnation);
+            let last = receipt
+                .ranges
+                .last()
+                .map_or(receipt.up_to_seq, |it| it.last);
+            let device = self.assigned_refs[&(chat.clone(), last)].0;
+            let device = (receipt.status() != Status::Read).then_some(device);
+            dropped += u64::from(self.model.drops_receipt(&item.to, device, last));
+            let covered = (chat.clone(), 0)..=(chat, receipt.up_to_seq);
+            for (message_ref, _) in self.assigned_refs.range(covered) {
                 let mut lost = receipt.lost.iter();
-                let is_listed = lost.any(|range| (range.first..=range.last).contains(seq));
-                assert!(is_listed, "lost message {seq} was reported as delivered");
+                let is_listed =
+                    lost.any(|range| (range.first..=range.last).contains(&message_ref.1));
+                assert_eq!(
+                    is_listed,
+                    self.lost_refs.contains(message_ref),
+                    "{message_ref:?}"
+                );
             }
         }
         let items = items.into_iter().map(|(number, item)| InboundItem {
@@ -612,7 +642,7 @@ impl Fixture {
             source: 0,
             items: items.collect(),
         };
-        for dropped in [dropped as u64, 0] {
+        for dropped in [dropped, 0] {
             let outcome::Outcome::Inbound(outcome) =
                 self.apply_one(Command::Inbound(inbound.clone()))
             else {
@@ -636,8 +666,8 @@ impl Fixture {
             let mut delivered = false;
             let mut expired = false;
             if let Some(state) = self.receipts.get(&key) {
-                expired = state.expired.contains(seq);
-                let is_covered = *seq <= state.delivered.max(state.read);
+                expired = state.expired.contains(&message.ref_seq);
+                let is_covered = message.ref_seq <= state.delivered.max(state.read);
                 delivered = !expired && is_covered;
             }
             let entry_ref = (to, incarnation, seq);
@@ -670,13 +700,16 @@ impl Fixture {
             assert_eq!(user.incarnation, expected.incarnation);
             let queue: Vec<u64> = expected.queue.iter().copied().collect();
             assert_eq!(self.shard.seqs(user_id), queue, "{user_id}");
-            assert_eq!(user.entries, queue.len() as u64);
-            assert_eq!(user.bytes, self.model.queued_bytes(user_id));
-            assert_eq!(user.trimmable_seq, expected.trimmable_seq, "{user_id}");
-            assert_eq!(user.trimmed_seq, expected.trimmable_seq, "{user_id}");
-            assert_eq!(user.receipts_issued_seq, user.delivered_seq);
-            assert_eq!(user.next_seq, expected.next_seq);
-            assert!(!user.trimming);
+            assert_eq!(user.queue.entries, queue.len() as u64);
+            assert_eq!(user.queue.bytes, self.model.queued_bytes(user_id));
+            assert_eq!(
+                user.queue.trimmable_seq, expected.trimmable_seq,
+                "{user_id}"
+            );
+            assert_eq!(user.queue.trimmed_seq, expected.trimmable_seq, "{user_id}");
+            assert_eq!(user.queue.receipts_issued_seq, user.queue.delivered_seq);
+            assert_eq!(user.queue.next_seq, expected.next_seq);
+            assert!(!user.cleanup.trimming);
             let slice = self
                 .shard
                 .reader()
@@ -689,7 +722,7 @@ impl Fixture {
             let seq_count = skipped.sum::<u64>() + queue.len() as u64;
             assert_eq!(
                 (seq_count, slice.next_seq),
-                (user.next_seq - 1, user.next_seq)
+                (user.queue.next_seq - 1, user.queue.next_seq)
             );
             let cursors = |(device, cursor): (u32, u64)| (device, cursor);
             assert_eq!(
@@ -708,73 +741,72 @@ impl Fixture {
     }
 
     fn check_rows(&self) {
-        let mut entries = 0;
-        let mut bytes = 0;
+        let (shard, reader) = (&self.shard, self.shard.reader());
+        let (mut entries, mut bytes) = (0, 0);
+        for ((user_id, seq), entry) in shard.all(rows::Entry) {
+            let user = shard.user(&user_id);
+            assert!((user.queue.trimmed_seq + 1..user.queue.next_seq).contains(&seq));
+            let due_ms = user.cleanup.expiry_due_ms;
+            assert!(
+                reader
+                    .get(rows::Expiry, (due_ms, UserRef::new(&user_id)))
+                    .unwrap()
+                    .is_some()
+            );
+            assert!(due_ms <= entry.expires_ms.max(shard.now_ms + STEP_MS));
+            entries += 1;
+            bytes += entry_bytes(&entry.envelope.unwrap());
+        }
+        for ((due_ms, user_id), ()) in shard.all(rows::Expiry) {
+            let user = shard.user(&user_id);
+            assert_eq!(user.cleanup.expiry_due_ms, due_ms);
+            assert!(user.queue.entries > 0);
+        }
         let mut accounts = 0;
+        for (_, user) in shard.all(rows::User) {
+            accounts += u64::from(!user.removed);
+            assert!(user.queue.delivered_seq >= user.queue.trimmed_seq);
+        }
         let mut outbox = 0;
+        for ((destination, number), _) in shard.all(rows::Outbox) {
+            outbox += 1;
+            let head = reader.outbox_head(destination).unwrap();
+            assert!((head.trimmed_number + 1..head.next_number).contains(&number));
+        }
+        for ((destination, ..), Number { number }) in shard.all(rows::OutboxIndex) {
+            assert!(
+                reader
+                    .get(rows::Outbox, (destination, number))
+                    .unwrap()
+                    .is_some()
+            );
+        }
+        for ((user_id, ..), Number { number }) in shard.all(rows::ReceiptIndex) {
+            assert!(
+                reader
+                    .get(rows::Receipt, (UserRef::new(&user_id), number))
+                    .unwrap()
+                    .is_some()
+            );
+        }
+        let with_receipts = shard.all(rows::Receipt).into_iter().map(|(key, _)| key.0);
+        let with_marks = shard.all(rows::ReadMark).into_iter().map(|(key, _)| key.0);
+        for user_id in with_receipts.chain(with_marks) {
+            assert!(!shard.user(&user_id).removed);
+        }
+        assert_eq!(
+            shard.all(rows::Trim),
+            [],
+            "queues this short are trimmed at once"
+        );
         let mut shares = 0;
-        let rows: BTreeMap<Bytes, Bytes> = self.shard.rows().into_iter().collect();
-        let exists = |key: Key<'_>| rows.contains_key(&key.encode());
-        for (key, row) in &rows {
-            let decoded_key = Key::decode(Column::State, key).unwrap();
-            match decoded_key {
-                Key::Entry(_, user_id, seq) => {
-                    let entry: Entry = value::decode("entry", key, row.clone()).unwrap();
-                    let user = self.shard.user(user_id.as_str());
-                    assert!((user.trimmed_seq + 1..user.next_seq).contains(&seq));
-                    assert!(exists(Key::Expiry(
-                        STATE_PREFIX,
-                        user.expiry_due_ms,
-                        user_id
-                    )));
-                    assert!(
-                        user.expiry_due_ms <= entry.expires_ms.max(self.shard.now_ms + STEP_MS)
-                    );
-                    entries += 1;
-                    bytes += crate::shard::queue::entries::entry_bytes(&entry.envelope.unwrap());
-                }
-                Key::Expiry(_, due_ms, user_id) => {
-                    let user = self.shard.user(user_id.as_str());
-                    assert_eq!(user.expiry_due_ms, due_ms);
-                    assert!(user.entries > 0);
-                }
-                Key::User(_, user_id) => {
-                    let user = self.shard.user(user_id.as_str());
-                    accounts += u64::from(!user.removed);
-                    assert!(user.delivered_seq >= user.trimmed_seq);
-                }
-                Key::Outbox(_, _, number) => {
-                    outbox += 1;
-                    let head = self.shard.reader().outbox_heads().unwrap()[0].1.clone();
-                    assert!((head.trimmed_number + 1..head.next_number).contains(&number));
-                }
-                Key::OutboxIndex(_, destination, ..) => {
-                    let number: Number = value::decode("index", key, row.clone()).unwrap();
-                    assert!(exists(Key::Outbox(
-                        STATE_PREFIX,
-                        destination,
-                        number.number
-                    )));
-                }
-                Key::ReceiptIndex(_, user_id, ..) => {
-                    let number: Number = value::decode("index", key, row.clone()).unwrap();
-                    assert!(exists(Key::Receipt(STATE_PREFIX, user_id, number.number)));
-                }
-                Key::Receipt(_, user_id, _) | Key::ReadMark(_, user_id, _) => {
-                    assert!(!self.shard.user(user_id.as_str()).removed);
-                }
-                Key::Trim(..) => panic!("queues this short should not have a pending trim"),
-                Key::QueueShare(_, user_id, from) => {
-                    let share: QueueShare = value::decode("share", key, row.clone()).unwrap();
-                    let secret = &self.shard.machine.secret;
-                    let from = USERS.iter().find(|user| secret.user_hash(user) == from);
-                    let from = from.unwrap();
-                    let expected_share = self.model.sender_share(user_id.as_str(), from);
-                    assert_eq!((share.entries, share.bytes), expected_share);
-                    shares += 1;
-                }
-                _ => {}
-            }
+        for ((user_id, from), share) in shard.all(rows::QueueShare) {
+            let from = USERS
+                .iter()
+                .find(|user| shard.machine.secret.user_hash(user) == from);
+            let expected_share = self.model.sender_share(&user_id, from.unwrap());
+            assert_eq!((share.entries, share.bytes), expected_share);
+            shares += 1;
         }
         let pairs = USERS
             .iter()
@@ -844,13 +876,14 @@ fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
     let first = rest.first()?;
     let time_ms = first.time_ms;
     let limits = first.limits;
-    let is_same = |proposal: &&Proposal| proposal.time_ms == time_ms && proposal.limits == limits;
-    let run_length = rest.iter().take_while(is_same).count();
+    // A receipt ack is applied before its batch's commands.
+    let is_same =
+        |it: &&Proposal| it.time_ms == time_ms && it.limits == limits && it.receipt_ack.is_none();
+    let run_length = 1 + rest[1..].iter().take_while(is_same).count();
     let (batch, remainder) = rest.split_at(run_length.min(size));
     *rest = remainder;
-    let commands = batch.iter().map(|proposal| roost_proto::storage::Command {
-        command: Some(proposal.command.clone()),
-    });
+    let commands = batch.iter().filter_map(|proposal| proposal.command.clone());
+    let commands = commands.map(|it| roost_proto::storage::Command { command: Some(it) });
     Some(Batch {
         shards: 1,
         time_ms,
@@ -859,7 +892,10 @@ fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
         limits: Some(limits),
         feature_level: 1,
         commands: commands.collect(),
-        cleanup: None,
+        cleanup: first.receipt_ack.clone().map(|ack| Cleanup {
+            receipt_acks: vec![ack],
+            ..Cleanup::default()
+        }),
     })
 }
 

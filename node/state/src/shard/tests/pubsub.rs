@@ -1,9 +1,11 @@
 //! Pubsub topics and items.
 
+use roost_base::ids::UserRef;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{Access, Publish, Retract, TopicOptions};
 use roost_proto::v1::Code;
 
+use crate::rows::{self, View as _};
 use crate::testing::shard_fixture::*;
 
 fn publish(topic: &str, item: &str, payload: &str) -> Publish {
@@ -27,8 +29,11 @@ fn retract(topic: &str, item: &str) -> Command {
 
 /// Returns the ids of a topic's items, oldest first.
 fn items(shard: &Shard, topic: &str) -> Vec<String> {
-    let items = shard.reader().items("bob".into(), topic).unwrap();
-    items.into_iter().map(|(id, _)| id).collect()
+    let reader = shard.reader();
+    let items = reader.scan(rows::Item, (UserRef::new("bob"), topic));
+    let mut items: Vec<_> = items.map(Result::unwrap).collect();
+    items.sort_by_key(|(_, item)| item.number);
+    items.into_iter().map(|((.., id), _)| id).collect()
 }
 
 #[test]
@@ -53,15 +58,13 @@ fn topic_retains_newest_items() {
     assert_eq!(items(&shard, "rooms"), ["a", "c"]);
     let options = shard
         .reader()
-        .topic("bob".into(), "rooms")
+        .get(rows::Topic, ("bob".into(), "rooms"))
         .unwrap()
         .unwrap()
         .options;
     assert_eq!(options, Some(keep_two), "the options should be unchanged");
-    assert_eq!(
-        shard.reader().topics("bob".into()).unwrap(),
-        ["keys", "rooms"]
-    );
+    let topics = shard.named(rows::Topic, "bob");
+    assert!(topics.iter().map(|it| &it.0).eq(["keys", "rooms"]));
     assert_eq!(items(&shard, "keys"), ["k"]);
 }
 
@@ -92,7 +95,13 @@ fn retracted_items_free_their_bytes() {
         assert_eq!(items(&shard, "keys"), remaining);
     }
     assert_eq!(shard.execute(retract("keys", "")), Ok(false));
-    assert_eq!(shard.reader().topic("bob".into(), "keys").unwrap(), None);
+    assert_eq!(
+        shard
+            .reader()
+            .get(rows::Topic, ("bob".into(), "keys"))
+            .unwrap(),
+        None
+    );
     assert_eq!(
         shard.reader().account("bob".into()).unwrap(),
         initial_account

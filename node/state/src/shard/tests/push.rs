@@ -9,7 +9,7 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::{ChatState, Code, Flag, Status};
 
-use crate::shard::accounts::push_eligibility::{Arrival, Effect, Sender, decide};
+use crate::shard::delivery::push_eligibility::{Arrival, Effect, Sender, decide};
 use crate::shard::is_external;
 use crate::testing::shard_fixture::*;
 
@@ -386,7 +386,7 @@ fn alert_is_withdrawn_with_its_message() {
         |shard| set_chat_with_alice(shard, true),
         |shard| shard.now_ms += TTL_MS,
         |shard| {
-            let seq = shard.user("bob").next_seq - 1;
+            let seq = shard.user("bob").queue.next_seq - 1;
             shard.ack("bob", 2, seq).unwrap();
             shard.execute(read("bob", 2, ALICE, seq)).unwrap();
         },

@@ -30,8 +30,11 @@ fn new_incarnation_preserves_old_receipts() {
     let watermarks = receipts
         .iter()
         .map(|receipt| (receipt.incarnation, receipt.up_to_seq));
-    assert_eq!(watermarks.collect::<Vec<_>>(), [(1, 2), (2, 1)]);
-    assert_eq!(shard.execute(receipt_ack("alice", 1, 2)), Ok(false));
+    assert_eq!(
+        watermarks.collect::<Vec<_>>(),
+        [(1, ref_at(2)), (2, ref_at(1))]
+    );
+    shard.ack_receipts("alice", 1, 2);
     assert_eq!(shard.receipts("alice"), []);
 }
 
@@ -49,12 +52,17 @@ fn watermarks_merge_into_one_row_per_status() {
     assert_eq!(shard.effects.receipts, []);
     let receipts = shard.receipts("alice");
     assert_eq!(receipts.len(), 1);
-    assert_eq!((receipts[0].revision, receipts[0].up_to_seq), (5, 5));
     assert_eq!(
-        shard.execute(receipt_ack("alice", 1, 6)),
-        Err(Code::BadCursor)
+        (receipts[0].revision, receipts[0].up_to_seq),
+        (5, ref_at(5))
     );
-    assert_eq!(shard.execute(receipt_ack("alice", 1, 5)), Ok(false));
+    shard.ack_receipts("alice", 1, 6);
+    assert_eq!(
+        shard.receipts("alice"),
+        receipts,
+        "an unknown revision is ignored"
+    );
+    shard.ack_receipts("alice", 1, 5);
     assert_eq!(shard.receipts("alice"), []);
     assert_eq!(shard.outbox(), []);
 }
@@ -158,7 +166,7 @@ fn abandoned_device_does_not_delay_receipts() {
     fill_queue(&mut shard, 3..=3);
     assert_eq!(shard.ack("bob", 2, 3), Ok((3, false)));
     assert_eq!(shard.execute(read("bob", 2, "alice", 3)), Ok(false));
-    let read_receipt = ("alice".to_owned(), Status::Read, 3, vec![]);
+    let read_receipt = ("alice".to_owned(), Status::Read, ref_at(3), vec![]);
     assert_eq!(
         pending_receipts(&shard),
         [delivered("alice", 3), read_receipt]
@@ -213,10 +221,10 @@ fn receipts_are_limited_and_drops_are_reported() {
     shard.limits.receipt_bytes_max = 400;
     send_and_expire(&mut shard, 50);
     let alice = shard.user("alice");
-    assert!(alice.receipt_bytes <= 400 && alice.receipt_bytes > 300);
+    assert!(alice.receipts.bytes <= 400 && alice.receipts.bytes > 300);
     assert_eq!(
         shard.reader().applied().unwrap().receipt_bytes,
-        alice.receipt_bytes
+        alice.receipts.bytes
     );
     let page = shard
         .reader()
@@ -229,7 +237,7 @@ fn receipts_are_limited_and_drops_are_reported() {
         "every dropped receipt should be reported as missed"
     );
     let total_bytes: u64 = page.receipts.iter().map(receipt_bytes).sum();
-    assert_eq!(total_bytes, alice.receipt_bytes);
+    assert_eq!(total_bytes, alice.receipts.bytes);
     let last = page.receipts.last().unwrap().revision;
     assert_eq!(last, 50);
     // A reader that has already seen the dropped receipts has not missed any.
@@ -238,9 +246,9 @@ fn receipts_are_limited_and_drops_are_reported() {
         .receipts("alice".into(), first - 1, 99, u64::MAX)
         .unwrap();
     assert_eq!((page.missed_up_to, page.receipts.len()), (0, 4));
-    assert_eq!(shard.execute(receipt_ack("alice", 1, last)), Ok(false));
+    shard.ack_receipts("alice", 1, last);
     let alice = shard.user("alice");
-    assert_eq!((alice.receipt_bytes, alice.receipts_since_ms), (0, 0));
+    assert_eq!((alice.receipts.bytes, alice.receipts.since_ms), (0, 0));
     assert_eq!(shard.reader().applied().unwrap().receipt_bytes, 0);
 }
 
@@ -281,7 +289,7 @@ fn trimmed_receipts_count_as_missed_for_later_watch() {
     fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     shard.relay_outbox();
-    assert_eq!(shard.execute(receipt_ack("alice", 1, 1)), Ok(false));
+    shard.ack_receipts("alice", 1, 1);
     let page = shard
         .reader()
         .receipts("alice".into(), 0, 99, u64::MAX)

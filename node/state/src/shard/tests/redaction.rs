@@ -5,8 +5,7 @@ use roost_base::ids::UserRef;
 use roost_proto::storage::{Send, SendItem};
 use roost_proto::v1::{Code, Cursor, Envelope, Reference, Relation, Status};
 
-use crate::storage::Column;
-use crate::storage::keys::Key;
+use crate::rows::{self};
 use crate::testing::shard_fixture::*;
 
 fn related_item(relation: Relation, author: &str, seq: u64, position: u64, text: &str) -> SendItem {
@@ -56,19 +55,19 @@ fn only_author_can_redact_message() {
         shard.send_one("alice", "bob", item(1)),
         Ok(Status::Accepted)
     );
-    let bytes_before = shard.user("bob").bytes;
+    let bytes_before = shard.user("bob").queue.bytes;
     shard.add("carol", "phone");
     let attempts = [
         (
-            related_item(Relation::Deletion, "alice", 1, 1, ""),
+            related_item(Relation::Deletion, "alice", ref_at(1), 1, ""),
             Err(Code::Forbidden),
         ),
         (
-            related_item(Relation::Deletion, "carol", 1, 2, ""),
+            related_item(Relation::Deletion, "carol", ref_at(1), 2, ""),
             Ok(Status::Accepted),
         ),
         (
-            related_item(Relation::Reply, "alice", 1, 3, "What?"),
+            related_item(Relation::Reply, "alice", ref_at(1), 3, "What?"),
             Ok(Status::Accepted),
         ),
     ];
@@ -79,15 +78,15 @@ fn only_author_can_redact_message() {
         queued_messages(&shard, "bob"),
         to_owned_messages(&[("hello", false), ("", false), ("What?", false)])
     );
-    let edit = related_item(Relation::Edit, "alice", 1, 2, "Hello!");
+    let edit = related_item(Relation::Edit, "alice", ref_at(1), 2, "Hello!");
     assert_eq!(shard.send_one("alice", "bob", edit), Ok(Status::Accepted));
     let texts = [("", true), ("", false), ("What?", false), ("Hello!", false)];
     assert_eq!(queued_messages(&shard, "bob"), to_owned_messages(&texts));
     let applied = shard.reader().applied().unwrap();
-    assert_eq!(applied.queued_bytes, shard.user("bob").bytes);
-    assert!(shard.user("bob").bytes > bytes_before);
+    assert_eq!(applied.queued_bytes, shard.user("bob").queue.bytes);
+    assert!(shard.user("bob").queue.bytes > bytes_before);
     assert_eq!(shard.ack("bob", 1, 4), Ok((4, false)));
-    assert_eq!(shard.user("bob").bytes, 0);
+    assert_eq!(shard.user("bob").queue.bytes, 0);
 }
 
 /// Regression test: the rejection of a forged deletion revealed whether a phone number had an
@@ -234,7 +233,7 @@ fn deletion_redacts_edits_and_copies() {
         }
     }
     let applied = shard.reader().applied().unwrap();
-    let users = ["alice", "bob", "carol"].map(|user| shard.user(user).bytes);
+    let users = ["alice", "bob", "carol"].map(|user| shard.user(user).queue.bytes);
     assert_eq!(applied.queued_bytes, users.iter().sum::<u64>());
 }
 
@@ -265,15 +264,11 @@ fn index_rows_are_deleted_with_their_entries() {
         assert_eq!(texts(&shard, "bob"), [""; 0]);
     }
     for (user, device) in [("alice", 2), ("alice", 1), ("bob", 1), ("carol", 1)] {
-        let last = shard.user(user).next_seq - 1;
+        let last = shard.user(user).queue.next_seq - 1;
         assert_eq!(shard.ack(user, device, last), Ok((last, false)));
     }
     shard.drain_outbox();
-    let kinds = shard.rows().into_iter().map(|(key, _)| {
-        let key = Key::decode(Column::State, &key).unwrap();
-        key.kind_name().to_owned()
-    });
-    assert!(!kinds.into_iter().any(|kind| kind == "message index"));
+    assert_eq!(shard.all(rows::MessageIndex), []);
 }
 
 /// Returns Alice's item with this relation to the message with `seq`.
@@ -295,14 +290,14 @@ fn revision_that_devices_ignore_redacts_nothing() {
     let mut shard = Shard::new();
     let items = [
         item(1),
-        revision(2, Relation::Reaction, 1),
-        revision(3, Relation::Deletion, 2),
+        revision(2, Relation::Reaction, ref_at(1)),
+        revision(3, Relation::Deletion, ref_at(2)),
         SendItem {
             owner_since_ms: NOON_MS + 1,
-            ..revision(4, Relation::Deletion, 1)
+            ..revision(4, Relation::Deletion, ref_at(1))
         },
-        revision(5, Relation::Edit, 99),
-        revision(6, Relation::Deletion, 5),
+        revision(5, Relation::Edit, ref_at(99)),
+        revision(6, Relation::Deletion, ref_at(5)),
     ];
     for item in items {
         shard.send_one("alice", "bob", item).unwrap();
@@ -319,13 +314,13 @@ fn edit_reaches_only_those_who_were_sent_its_message() {
     shard.send_one("alice", "bob", item(1)).unwrap();
     shard.execute(remove_account("bob")).unwrap();
     shard.add("bob", "phone");
-    let edit = revision(2, Relation::Edit, 1);
+    let edit = revision(2, Relation::Edit, ref_at(1));
     shard.send_one("alice", "bob", edit).unwrap();
     assert_eq!(queued_messages(&shard, "bob"), []);
 
     shard.execute(create_group(GROUP, "alice", &[])).unwrap();
     shard.drain_outbox();
-    let seq = shard.user(GROUP).next_seq;
+    let seq = shard.group(GROUP).unwrap().next_seq;
     shard.send_one("alice", GROUP, item(1)).unwrap();
     let add = roost_proto::storage::GroupEdit {
         add: vec!["bob".to_owned()],
@@ -346,4 +341,28 @@ fn edit_reaches_only_those_who_were_sent_its_message() {
     };
     let result = shard.send_one("alice", GROUP, for_another_group);
     assert_eq!(result, Err(Code::Forbidden));
+}
+
+/// Refs are unique only per sender, and after 256 messages in a millisecond they are ahead of the
+/// time at which their messages were accepted.
+#[test]
+fn revision_finds_queued_direct_message_by_its_ref() {
+    let mut shard = Shard::new();
+    let mut refs = Vec::new();
+    for position in 1..=400 {
+        shard.now_ms += u64::from(position > 300 || position == 10);
+        shard.accept("carol", "bob", item(position));
+        refs.push(shard.accept("alice", "bob", item(position)));
+    }
+    assert!(refs.is_sorted_by(|a, b| a < b));
+    let targets = [0, 8, 9, 264, 265, 299, 300, 301, 350, 399];
+    for (position, target) in (401..).zip(targets) {
+        let relation = [Relation::Edit, Relation::Deletion][target % 2];
+        shard.accept("alice", "bob", revision(position, relation, refs[target]));
+    }
+    let messages = queued_messages(&shard, "bob");
+    let redacted = (0..messages.len()).filter(|index| messages[*index].1);
+    assert_eq!(redacted.collect::<Vec<_>>(), targets.map(|it| 2 * it + 1));
+    shard.ack("bob", 1, 810).unwrap();
+    assert_eq!(shard.all(rows::MessageIndex), []);
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_proto::storage::{Limits, SendItem};
-use roost_proto::v1::{Code, Status};
+use roost_proto::v1::{Code, Cursor, Status};
 
 use crate::shard::queue::expiry::EXPIRY_RETRY_DELAY_MS;
 use crate::testing::shard_fixture::DAY_MS;
@@ -14,6 +14,8 @@ const CLOCK_SKEW_MAX_MS: u64 = 5 * 60 * 1000;
 /// Distance by which counters advance after a recovery.
 const LEAP_DISTANCE: u64 = 1 << 32;
 const DEVICE_LEAP_DISTANCE: u32 = (1 << 16) + (1 << 12);
+
+const REFS_PER_MS: u64 = 256;
 
 #[derive(Clone, Default)]
 pub(crate) struct Model {
@@ -37,6 +39,8 @@ pub(crate) struct User {
     pub(crate) incarnation: u64,
     pub(crate) removed: bool,
     pub(crate) next_device: u32,
+    /// The time at which an earlier account with this id was removed, and its next device.
+    predecessor: Option<(u64, u32)>,
     pub(crate) devices: Vec<Device>,
     pub(crate) next_seq: u64,
     /// Seqs of entries that at least one device still needs.
@@ -149,6 +153,8 @@ impl UsageModel {
 #[derive(Clone)]
 pub(crate) struct Message {
     pub(crate) from: String,
+    /// The seq of the ref, which is all that the sender learns.
+    pub(crate) ref_seq: u64,
     device: u32,
     id: String,
     sent_at_ms: u64,
@@ -195,7 +201,7 @@ impl Model {
         device: u32,
         to: &str,
         item: &SendItem,
-    ) -> Result<Status, Code> {
+    ) -> Result<(Status, Cursor), Code> {
         let exists = self.user(to).is_some();
         let now_ms = self.now_ms;
         let first_day = self.first_day;
@@ -222,7 +228,9 @@ impl Model {
                 if is_next_position {
                     pair.advance(limits, item, now_ms);
                 }
-                return response.clone().map(|entry_ref| self.status(&entry_ref));
+                return response
+                    .clone()
+                    .map(|it| (self.status(&it), self.message_ref(&it)));
             }
         }
         match pair.producers.get(&item.producer_id) {
@@ -245,7 +253,36 @@ impl Model {
         let row = (segment, response.clone());
         let ids = &mut self.pairs.get_mut(&key).unwrap().ids;
         ids.insert(item.id.clone(), row);
-        response.map(|_| Status::Accepted)
+        response.map(|it| (Status::Accepted, self.message_ref(&it)))
+    }
+
+    fn message_ref(&self, entry_ref: &EntryRef) -> Cursor {
+        Cursor {
+            incarnation: entry_ref.1,
+            seq: self.messages[entry_ref].ref_seq,
+        }
+    }
+
+    /// Whether a receipt is dropped: `to` has no account, or an earlier one sent the message.
+    pub(crate) fn drops_receipt(&self, to: &str, device: Option<u32>, ref_seq: u64) -> bool {
+        let Some(user) = self.users.get(to).filter(|user| !user.removed) else {
+            return true;
+        };
+        user.predecessor
+            .is_some_and(|(removed_ms, next_device)| match device {
+                Some(device) => device < next_device,
+                None => ref_seq < removed_ms * REFS_PER_MS,
+            })
+    }
+
+    /// Returns the ref seq of a sender's last message up to `seq` in a queue, or 0.
+    pub(crate) fn last_ref(&self, (to, incarnation, seq): EntryRef, from: &str) -> u64 {
+        let mut messages = self
+            .messages
+            .range((to.clone(), incarnation, 0)..=(to, incarnation, seq));
+        messages
+            .rfind(|(_, it)| it.from == from)
+            .map_or(0, |(_, it)| it.ref_seq)
     }
 
     fn accept(
@@ -289,6 +326,7 @@ impl Model {
         user.due_ms = Some(user.due_ms.unwrap_or(u64::MAX).min(expires_ms));
         let message = Message {
             from: from.to_owned(),
+            ref_seq: (now_ms * REFS_PER_MS).max(self.last_ref(entry_ref.clone(), from) + 1),
             device,
             id: item.id.clone(),
             sent_at_ms: item.sent_at_ms,
@@ -467,8 +505,12 @@ impl Model {
                 incarnation: user.incarnation.max(base_incarnation) + 1,
                 next_device: user.next_device.max(self.recoveries * DEVICE_LEAP_DISTANCE),
                 next_seq: 1,
+                predecessor: user.predecessor,
                 ..User::default()
             };
+            if let Some((_, next_device)) = &mut user.predecessor {
+                *next_device = user.next_device;
+            }
         }
         if let Some(device_state) = user
             .devices
@@ -511,6 +553,7 @@ impl Model {
             return Ok(());
         }
         user.removed = true;
+        user.predecessor = Some((self.now_ms, user.next_device));
         user.devices.clear();
         user.read_seqs.clear();
         user.due_ms = None;
@@ -537,7 +580,7 @@ impl Model {
         for seq in user.queue.clone() {
             let entry_ref = (user_id.to_owned(), user.incarnation, seq);
             let message = &self.messages[&entry_ref];
-            if message.expires_ms > now_ms {
+            if message.expires_ms > now_ms - now_ms % 1000 {
                 next_ms = next_ms.min(message.expires_ms);
             } else if message.acked && seq > first_unacked {
                 next_ms = next_ms.min(now_ms + EXPIRY_RETRY_DELAY_MS);

@@ -7,9 +7,9 @@ use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Expire, MarkRead, MessageCopy, OutboxHead, Send, SendItem};
 use roost_proto::v1::{Code, Cursor, Notice, Range, ReadNotice, Status, notice};
 
+use crate::rows::{self};
 use crate::shard::engine::outbox::COPIES_MAX;
-use crate::storage::keys::Key;
-use crate::storage::{Batch as WriteBatch, Column, Store as _, value};
+
 use crate::testing::shard_fixture::*;
 
 const PHONE: DeviceId = DeviceId(1);
@@ -84,7 +84,7 @@ fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
     let copy = slice.entries[0].1.envelope.clone().unwrap();
     let message_ref = Cursor {
         incarnation: 1,
-        seq: 1,
+        seq: ref_at(1),
     };
     assert_eq!((&copy.from[..], &copy.to[..]), ("alice", "bob"));
     assert_eq!((copy.message_ref, &copy.id[..]), (Some(message_ref), "m1"));
@@ -105,7 +105,7 @@ fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
         "copies should not generate receipts"
     );
     assert_eq!(shard.ack("alice", PHONE.0, 1), Ok((1, false)));
-    assert_eq!(shard.user("alice").entries, 0);
+    assert_eq!(shard.user("alice").queue.entries, 0);
 }
 
 /// Regression test: a reconnecting device was notified of missed messages, but these were just its
@@ -186,7 +186,7 @@ fn read_on_phone(shard: &mut Shard, seq: u64) -> Result<bool, Code> {
         device: PHONE.0,
         from: "bob".into(),
         up_to: cursor_at(seq),
-        message_ref: None,
+        message_ref: cursor_at(ref_at(seq)),
         has_other_devices: true,
     }))
 }
@@ -219,7 +219,7 @@ fn advancing_read_mark_notifies_other_devices_once() {
 
     assert_eq!(shard.ack("alice", LAPTOP.0, 2), Ok((2, false)));
     assert_eq!(
-        shard.user("alice").entries,
+        shard.user("alice").queue.entries,
         0,
         "the phone should not need to ack its own read notice"
     );
@@ -283,15 +283,13 @@ fn recreated_account_does_not_get_copies_of_earlier_messages() {
 #[test]
 fn full_copy_outbox_rejects_message_without_side_effects() {
     let mut shard = shard_with_laptop();
-    let key = Key::OutboxHead(STATE_PREFIX, ShardId(0).copy_outbox()).encode();
+
     let full_head = OutboxHead {
         next_number: COPIES_MAX + 1,
         rows: COPIES_MAX,
         ..OutboxHead::default()
     };
-    let mut writes = WriteBatch::default();
-    writes.put(Column::State, key.clone(), value::encode(&key, &full_head));
-    shard.store.write(writes).unwrap();
+    shard.edit(|txn| txn.put(rows::OutboxHead, ShardId(0).copy_outbox(), full_head));
     let rows_before = shard.rows();
     assert_eq!(
         send_with_copy(&mut shard, "bob", item(1)),
@@ -322,7 +320,7 @@ fn copies_are_evicted_from_full_queue() {
         shard.relay_outbox();
     }
     assert_eq!(
-        shard.user("alice").next_seq,
+        shard.user("alice").queue.next_seq,
         301,
         "no copies should have been dropped"
     );

@@ -9,11 +9,12 @@ use roost_proto::storage::*;
 use roost_proto::v1::notice::Notice as NoticeKind;
 use roost_proto::v1::{Code, Notice, Status, Subscription};
 
+use crate::rows::{self, View as _};
 use crate::shard::PIN_TTL_MS;
 use crate::shard::accounts::settings::LOCK_ACTIVATION_DELAY_MS;
-use crate::storage::keys::Key;
-use crate::storage::{Column, value};
+
 use crate::testing::shard_fixture::*;
+use crate::time::first_ref;
 
 pub(super) const PHONE: &str = "+4915112345678";
 const MINUTE_MS: u64 = 60_000;
@@ -60,8 +61,10 @@ pub(super) fn register(shard: &mut Shard, mut register: Register) -> Result<u32,
 /// Returns the hash of a request's PIN, or an empty hash if the request is unknown.
 fn pin_hash(shard: &Shard, request: &[u8]) -> Bytes {
     let secret = ClusterSecret::default();
-    let key = Key::SignUp(STATE_PREFIX, secret.user_hash(PHONE));
-    let row: Option<SignUp> = value::get(&shard.store, &key).unwrap();
+    let row = shard
+        .reader()
+        .get(rows::SignUp, secret.user_hash(PHONE))
+        .unwrap();
     let mut stored_request = row.into_iter().flat_map(|row| row.requests);
     let stored_request =
         stored_request.find(|stored_request| stored_request.request_secret_hash == request);
@@ -239,14 +242,19 @@ fn new_phone_replaces_all_devices_and_inherits_queue() {
     let user = shard.user(PHONE);
     assert_eq!((user.devices.len(), user.devices[0].cursor_seq), (1, 2));
     assert_eq!(user.idle_device_job, None);
-    // The message that no device acknowledged, plus one notice per replaced device.
-    assert_eq!(shard.seqs(PHONE), [3, 4, 5]);
+    // The message that no device acknowledged. A notice would name the former owner's devices.
+    assert_eq!(shard.seqs(PHONE), [3]);
     assert_eq!(shard.ack(PHONE, 1, 3), Err(Code::Unauthenticated));
-    assert_eq!(shard.ack(PHONE, 3, 5), Ok((5, false)));
-    assert_eq!(
-        pending_receipts(&shard),
-        [2, 3].map(|seq| delivered("alice", seq))
-    );
+    assert_eq!(shard.ack(PHONE, 3, 3), Ok((3, false)));
+    let watermark = |index| {
+        (
+            "alice".into(),
+            Status::Delivered,
+            first_ref(shard.now_ms) + index,
+            vec![],
+        )
+    };
+    assert_eq!(pending_receipts(&shard), [1, 2].map(watermark));
 }
 
 #[test]
@@ -286,13 +294,14 @@ fn contacts_survive_registration_only_with_the_lock_code() {
         assert_eq!(contact(PHONE, "alice").is_pending_in, is_kept);
         assert_eq!(contact("bob", PHONE).is_subscriber, is_kept);
         assert_eq!(contact("alice", PHONE).is_pending_out, is_kept);
-        // The queued notices would reveal the contacts. Only the replaced device is reported.
+        // The queued notices would reveal the contacts. Only the same owner is told about the
+        // replaced device.
         let mut slice = shard
             .reader()
             .entries(PHONE.into(), 1, 99, u64::MAX)
             .unwrap();
         slice.remove_own_copies(DeviceId(2), &mut Vec::new());
-        assert_eq!(slice.entries.len(), 1);
+        assert_eq!(slice.entries.len(), usize::from(is_kept));
     }
 }
 
@@ -479,12 +488,20 @@ fn registration_after_long_inactivity_resets_account() {
 
         let reader = shard.reader();
         let is_retained = [
-            !reader.blocked(PHONE.into()).unwrap().is_empty(),
-            !reader.profile(PHONE.into()).unwrap().name.is_empty(),
-            !reader.memberships(PHONE.into()).unwrap().is_empty(),
+            !shard.named(rows::Block, PHONE).is_empty(),
+            !reader
+                .get_or_default(rows::Profile, PHONE.into())
+                .unwrap()
+                .name
+                .is_empty(),
+            !shard.named(rows::Membership, PHONE).is_empty(),
             !shard.seqs(PHONE).is_empty(),
         ];
-        assert_eq!(is_retained, [!is_reset; 4], "after {days} days");
+        assert_eq!(
+            is_retained,
+            [false, false, !is_reset, !is_reset],
+            "after {days} days"
+        );
         assert_eq!(reader.contacts(PHONE.into()).unwrap(), []);
         let user = shard.user(PHONE);
         assert_eq!((user.devices.len(), user.suspended), (1, false));
@@ -528,10 +545,7 @@ fn sign_up_state_is_deleted_one_day_after_last_request() {
     );
     shard.now_ms += DAY_MS / 2;
     shard.run_jobs();
-    let rows = shard.rows();
-    let kinds = rows.iter().map(|(key, _)| Key::decode(Column::State, key));
-    let kinds: Vec<_> = kinds.map(|key| key.unwrap().kind_name()).collect();
-    assert_eq!(kinds, ["applied state"]);
+    assert_eq!(shard.row_names(), ["Applied row"]);
 }
 
 #[test]
@@ -578,7 +592,7 @@ fn registration_discards_the_history() {
     shard.add(PHONE, "laptop");
     assert_eq!(super::history::received_ids(&shard, PHONE), ["m2"]);
     let user = shard.user(PHONE);
-    assert_eq!((user.history_entries, user.receipt_bytes), (0, 0));
+    assert_eq!((user.history.entries, user.receipts.bytes), (0, 0));
 }
 
 /// An edit repeats its message, so the next owner of a number gets it only with that message.
@@ -593,7 +607,6 @@ fn next_owner_gets_no_edits_of_acknowledged_messages() {
         shard.drain_outbox();
         let mut position = 0;
         let mut send = |shard: &mut Shard, edited_seq: Option<u64>| {
-            let seq = shard.user(chat).next_seq;
             position += 1;
             let relates_to = edited_seq.map(|seq| Reference {
                 relation: Relation::Edit.into(),
@@ -605,19 +618,21 @@ fn next_owner_gets_no_edits_of_acknowledged_messages() {
                 sent_at_ms: shard.now_ms,
                 ..item(position)
             };
-            shard.send_one("alice", chat, item).unwrap();
+            let seq = shard.accept("alice", chat, item);
             shard.drain_outbox();
             seq
         };
         let acknowledged = send(&mut shard, None);
-        shard.ack(PHONE, 1, shard.user(PHONE).next_seq - 1).unwrap();
+        shard
+            .ack(PHONE, 1, shard.user(PHONE).queue.next_seq - 1)
+            .unwrap();
         let waiting = has_waiting.then(|| send(&mut shard, None));
         request_pin(&mut shard, 2, 2).unwrap();
         register(&mut shard, with_correct_pin(2, 2)).unwrap();
         let mut is_edit_delivered = |shard: &mut Shard, seq| {
-            let end = shard.user(PHONE).next_seq;
+            let end = shard.user(PHONE).queue.next_seq;
             send(shard, Some(seq));
-            shard.user(PHONE).next_seq > end
+            shard.user(PHONE).queue.next_seq > end
         };
         assert!(!is_edit_delivered(&mut shard, acknowledged), "{chat}");
         assert!(

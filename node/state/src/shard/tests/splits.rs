@@ -53,10 +53,20 @@ impl Cluster {
 
     /// Applies a command. A shard learns about splits only from the commands that it applies.
     fn apply(&mut self, id: ShardId, command: Kind) -> outcome::Outcome {
+        self.on_shard(id, |shard| shard.apply_one(command))
+    }
+
+    fn ack_receipts(&mut self, ack: &ReceiptAck) {
+        self.on_shard(self.shard_of(&ack.user), |shard| {
+            shard.ack_receipts(&ack.user, ack.device, ack.revision)
+        });
+    }
+
+    fn on_shard<T>(&mut self, id: ShardId, apply: impl FnOnce(&mut Shard) -> T) -> T {
         let is_next_parent = id == self.next_parent();
         let shard = &mut self.shards[id.0 as usize];
         shard.now_ms = self.now_ms;
-        let outcome = shard.apply_one(command);
+        let outcome = apply(shard);
         if let Some(copy) = self.copy.as_mut().filter(|_| is_next_parent) {
             copy.mirror(&shard.store, &shard.last_writes).unwrap();
         }
@@ -198,7 +208,9 @@ proptest! {
         let mut fixed = Cluster::new(FINAL_SHARDS);
         let mut growing = Cluster::new(1);
         let log = command_generator::generate_log(&bytes, 150);
-        for ((now_ms, command), step_bytes) in log.into_iter().zip(step_sizes.iter().cycle()) {
+        let sizes = step_sizes.iter().cycle();
+        for ((now_ms, command, cleanup), step_bytes) in log.into_iter().zip(sizes) {
+            let receipt_acks = cleanup.unwrap_or_default().receipt_acks;
             let Some(user) = command_policy(&command).subject.map(str::to_owned) else {
                 continue;
             };
@@ -206,6 +218,9 @@ proptest! {
                 cluster.now_ms = now_ms;
                 cluster.run_maintenance();
                 cluster.drain_outboxes();
+                for ack in &receipt_acks {
+                    cluster.ack_receipts(ack);
+                }
                 cluster.apply(cluster.shard_of(&user), command.clone())
             });
             prop_assert_eq!(&outcomes[0], &outcomes[1], "{:?}", command);

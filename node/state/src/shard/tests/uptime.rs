@@ -2,11 +2,12 @@
 
 use proptest::prelude::*;
 use roost_base::ids::{ReplicaId, ShardId};
+use roost_proto::storage::TouchDevice;
 use roost_proto::storage::command::Command;
-use roost_proto::storage::{SetBlocked, TouchDevice};
 use roost_proto::v1::Code;
 
 use super::sign_up::{PHONE, register, registered_shard, request_pin, set_lock, with_correct_pin};
+
 use crate::shard::{Leap, SplitCopy};
 use crate::storage::keys::{self, StatePrefix, generation_range};
 use crate::storage::memory::MemoryStore;
@@ -151,13 +152,6 @@ proptest! {
         let mut shard = registered_shard();
         shard.add(PHONE, "phone in use");
         connect(&mut shard, UNUSED_DEVICE);
-        let block = Command::SetBlocked(SetBlocked {
-            user: PHONE.into(),
-            by_device: 0,
-            peer: "bob".into(),
-            blocked: true,
-        });
-        prop_assert_eq!(shard.execute(block), Ok(false));
         prop_assert_eq!(shard.execute(set_lock(1, "right", "")), Ok(false));
         let mut model = Model::default();
         for event in &events {
@@ -170,7 +164,7 @@ proptest! {
         let result = register(&mut shard, with_correct_pin(1, 9));
         let is_locked = model.lock_age >= 7 && model.used_idle <= 7;
         prop_assert_eq!(result.err(), is_locked.then_some((Code::Locked, 0)), "{:?}", model);
-        let is_reset = shard.reader().blocked(PHONE.into()).unwrap().is_empty();
+        let is_reset = shard.user(PHONE).incarnation > 1;
         prop_assert_eq!(is_reset, model.used_idle > 45, "{:?}", model);
     }
 }
