@@ -1,5 +1,7 @@
 //! Rust client for Roost's admin API: accounts, nodes, upgrades and backups.
 
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -305,13 +307,23 @@ impl Admin {
         Ok(())
     }
 
-    /// Returns the cluster status as seen by one of its nodes.
+    /// Returns the cluster status as seen by one of its nodes. A node that has left the cluster is
+    /// no longer told of changes, so its view is returned only if no other server responds.
     ///
     /// # Errors
     /// Only the [common errors](Self#common-errors).
     pub async fn status(&self) -> Result<StatusResponse, AdminError> {
-        self.call(StatusRequest {}, async |mut client, request| {
-            client.status(request).await
+        let skipped = Mutex::new(BTreeSet::new());
+        self.call(StatusRequest {}, async move |mut client, request| {
+            let response = client.status(request).await?;
+            let status = response.get_ref();
+            let is_member = status.nodes.iter().any(|node| node.id == status.responder);
+            // A node is asked again only after all the others have been tried.
+            let mut skipped = skipped.lock().unwrap_or_else(PoisonError::into_inner);
+            if !is_member && skipped.insert(status.responder.clone()) {
+                return Err(Status::unavailable("the node has left the cluster"));
+            }
+            Ok(response)
         })
         .await
     }

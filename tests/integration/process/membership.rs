@@ -159,6 +159,15 @@ async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
         },
     )
     .await?;
+    // The removed node is no longer told of changes, so it is asked only as a last resort. Each
+    // client starts at a random server.
+    for _ in 0..40 {
+        let status = cluster.admin()?.status().await?;
+        let is_member = status.nodes.iter().any(|node| node.id == status.responder);
+        ensure!(is_member, "the removed node reported the status");
+    }
+    let last_resort = cli.with_admin_server(cluster.local.admin_urls().remove(0));
+    last_resort.run(&["status"]).await?.expect(cli_runner::OK)?;
     cluster.kill(1).await?;
     wait_for_members(&cli, &["node-2", "node-3", "node-4"], 4).await?;
     send(&cli, "to the others").await?;
