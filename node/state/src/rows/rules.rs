@@ -69,7 +69,7 @@ pub struct Rules<R: Row> {
     pub new_owner: NewOwner<R>,
 }
 
-/// How a transaction holds the rows.
+/// The caching of the rows in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caching {
     /// Decoded on each read, and encoded on each write.
@@ -93,7 +93,7 @@ pub enum Owner {
     Shard,
 }
 
-/// Which half of a splitting shard gets a row.
+/// The half of a splitting shard that gets a row.
 pub enum Split<R: Row> {
     /// The half of the owner.
     WithOwner,
@@ -106,7 +106,7 @@ pub enum Split<R: Row> {
     Parent(&'static str),
 }
 
-/// What the erasure of an account or group does with the rows.
+/// The effect of erasing an account or group on the rows.
 #[derive(Clone, Copy)]
 pub enum Erasure {
     /// Deletes the owner's rows.
@@ -115,7 +115,7 @@ pub enum Erasure {
     Keep(&'static str),
 }
 
-/// What the export of a user's data shows of the rows.
+/// The part of the rows that the export of a user's data shows.
 pub enum Export<R: Row> {
     /// The objects that the function returns for each row, given the owner's `User` row.
     Json(fn(&User, R::OwnedKey, R::Value) -> Vec<ExportedRow>),
@@ -123,7 +123,7 @@ pub enum Export<R: Row> {
     Omit(&'static str),
 }
 
-/// When a deleted row leaves the store's files (C5). A range deletion is always purged.
+/// The purging of a deleted row from the store's files (C5). A range deletion is always purged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purge {
     /// With the next purge, because it has content or names someone other than its owner.
@@ -136,7 +136,7 @@ pub enum Purge {
     Lazily,
 }
 
-/// What happens to the rows before a shard resumes from an older state.
+/// The treatment of the rows before a shard resumes from an older state.
 pub enum Restore<R: Row> {
     /// Nothing, because the shard assigned no number in them that others still hold.
     Unchanged,
@@ -144,7 +144,7 @@ pub enum Restore<R: Row> {
     Advance(fn(&mut R::Value, Leap, &AppliedState)),
 }
 
-/// What happens to an account's rows when its phone number is registered without the lock (C17).
+/// The treatment of an account's rows when its number is registered without the lock (C17).
 pub enum NewOwner<R: Row> {
     /// They are deleted.
     Delete,
