@@ -13,6 +13,7 @@ use crate::tmpfs_fixture::failure_marker;
 use crate::{ANN, BOB, EXIT_INTERNAL, STEP_TIMEOUT};
 
 const MESSAGES: usize = 200;
+const STALLS_METRIC: &str = "roost_storage_sync_stalls_total";
 
 struct Fixture {
     cluster: TestCluster,
@@ -62,6 +63,15 @@ impl Fixture {
             .node(node_number)
             .pid()
             .context("the node is not running")
+    }
+
+    /// Waits until the node has counted more than `stalls` stalled syncs.
+    async fn wait_for_stall(&self, node_number: u16, stalls: Option<f64>) -> Result<()> {
+        poll_until(STEP_TIMEOUT, "the node to detect the stall", async || {
+            let count = self.cluster.metric(node_number, STALLS_METRIC).await?;
+            Ok((count > stalls).then_some(()))
+        })
+        .await
     }
 
     /// Checks that Bob receives every message, once and in order, then finishes the test.
@@ -193,6 +203,7 @@ async fn nothing_is_acknowledged_after_a_failed_sync() -> Result<()> {
 #[ignore = "run as root with `cargo xtask test process`"]
 async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
     let mut fixture = Fixture::start(1).await?;
+    let stalls = fixture.cluster.metric(1, STALLS_METRIC).await?;
     let fault = SyncFault::hang(fixture.pid(1)?, fixture.cluster.directory()).await?;
     fixture.cluster.record_fault("all syncs hang");
     let pending = fixture.start_sends(MESSAGES).await?;
@@ -201,6 +212,8 @@ async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
         .into_iter()
         .map(|pending| Box::pin(sender.wait_for_response(pending, STEP_TIMEOUT)))
         .collect();
+    // A signal that overtook the messages would find nothing to sync.
+    fixture.wait_for_stall(1, stalls).await?;
     let pid = Pid::from_raw(fixture.pid(1)?.cast_signed()).context("invalid pid")?;
     kill_process(pid, Signal::TERM)?;
     poll_until(
@@ -237,23 +250,18 @@ async fn node_with_a_hung_disk_can_be_stopped() -> Result<()> {
 #[tokio::test]
 #[ignore = "run as root with `cargo xtask test process`"]
 async fn hung_sync_moves_leadership_and_the_node_rejoins() -> Result<()> {
-    const STALLS_METRIC: &str = "roost_storage_sync_stalls_total";
     let mut fixture = Fixture::start(3).await?;
     let leader = fixture.cluster.leader_of(BOB).await?;
-    let before = fixture.cluster.metric(leader, STALLS_METRIC).await?;
+    let stalls = fixture.cluster.metric(leader, STALLS_METRIC).await?;
     let fault = SyncFault::hang(fixture.pid(leader)?, fixture.cluster.directory()).await?;
     fixture
         .cluster
         .record_fault(format!("all syncs on node {leader} hang"));
     // The other nodes respond, regardless of which node received the request first.
     fixture.send(MESSAGES).await?;
-    let cluster = &fixture.cluster;
-    poll_until(STEP_TIMEOUT, "the node to detect the stall", async || {
-        Ok((cluster.metric(leader, STALLS_METRIC).await? > before).then_some(()))
-    })
-    .await?;
+    fixture.wait_for_stall(leader, stalls).await?;
     // `ok-to-stop` would otherwise count on this node.
-    let readiness = cluster.local.node(leader).get("/readyz").await?;
+    let readiness = fixture.cluster.local.node(leader).get("/readyz").await?;
     ensure!(readiness.body.contains("has stalled"), "{readiness:?}");
     let new_leader = fixture.cluster.leader_of(BOB).await?;
     ensure!(
