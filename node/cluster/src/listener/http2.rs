@@ -3,7 +3,6 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,7 +16,6 @@ use roost_base::ids::NodeId;
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::AbortHandle;
-use tokio_io_timeout::TimeoutReader;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
@@ -25,6 +23,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::service::Routes;
 
+use super::read_timeout::ReadTimeout;
 use super::{ConnectionPermit, Listener, Socket, request_service};
 use crate::tls::peer_mtls;
 
@@ -137,7 +136,7 @@ impl Http2Server {
                 let server = Arc::clone(&self);
                 Some(match self.read_timeout {
                     Some(timeout) => {
-                        let stream = with_read_timeout(stream, timeout);
+                        let stream = ReadTimeout::new(stream, timeout);
                         server.serve_requests(stream, permit, node).left_future()
                     }
                     None => server.serve_requests(stream, permit, node).right_future(),
@@ -214,14 +213,4 @@ impl Http2Server {
             }
         }
     }
-}
-
-/// Makes a read from `stream` fail once it has waited for `timeout`.
-pub(crate) fn with_read_timeout<S: AsyncRead>(
-    stream: S,
-    timeout: Duration,
-) -> Pin<Box<TimeoutReader<S>>> {
-    let mut stream = TimeoutReader::new(stream);
-    stream.set_timeout(Some(timeout));
-    Box::pin(stream)
 }

@@ -19,6 +19,7 @@ pub mod http2;
 mod load_shedding;
 mod proxy_headers;
 mod read_backpressure;
+pub(crate) mod read_timeout;
 mod request_limits;
 mod socket;
 #[cfg(test)]

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -29,7 +28,6 @@ use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error as TlsError};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpStream;
-use tokio_io_timeout::TimeoutReader;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
@@ -38,7 +36,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use super::{Dial, DialError, FrameQueue, Lane, MESSAGE_BYTES_MAX, SyncCounts, Timeouts};
-use crate::listener::http2::with_read_timeout;
+use crate::listener::read_timeout::{READ_AHEAD_BYTES_MAX, ReadTimeout};
 use crate::tls::peer_mtls;
 
 /// Stream metadata key for the cluster id.
@@ -57,6 +55,7 @@ pub const LEVEL_KEYS: [&str; 2] = ["roost-feature-level-min", "roost-feature-lev
 /// HTTP/2 flow-control window per stream. It fits eight typical frames, so that a high round-trip
 /// time does not throttle a busy link.
 pub(super) const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+const _: () = assert!(2 * WINDOW_BYTES as usize <= READ_AHEAD_BYTES_MAX);
 
 /// Timeout for HTTP/2 pings, which keep a call without frames, such as a restore, from falling
 /// silent. On a busy link, a ping may take long.
@@ -350,7 +349,7 @@ struct PeerConnector {
 }
 
 impl Service<Uri> for PeerConnector {
-    type Response = TokioIo<Pin<Box<TimeoutReader<TlsStream<TcpStream>>>>>;
+    type Response = TokioIo<ReadTimeout<TlsStream<TcpStream>>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -367,7 +366,7 @@ impl Service<Uri> for PeerConnector {
             // Wait for the server's first bytes, or an error, to learn whether the certificate was
             // accepted.
             stream.fill_buf().await?;
-            Ok(TokioIo::new(with_read_timeout(
+            Ok(TokioIo::new(ReadTimeout::new(
                 stream,
                 connector.read_timeout,
             )))

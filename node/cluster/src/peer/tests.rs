@@ -24,6 +24,7 @@ use roost_proto::peer::{
 use roost_proto::storage::SyncCount;
 use roost_proto::v1::Entries;
 use roost_state::storage::memory::MemoryStore;
+use rustix::net::sockopt::set_socket_recv_buffer_size;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -341,13 +342,16 @@ async fn second_process_of_a_node_gets_links_only_once_the_first_has_none() {
     retry_until_connected(&second).await;
 }
 
-/// The request takes longer than the keep-alive timeout, and a ping would be stuck behind it.
+/// The first request takes longer than the keep-alive timeout, and a ping would be stuck behind it.
+/// The second fills the socket's send buffer, and `h2` stops reading while its ping cannot be sent.
 #[tokio::test]
 async fn narrow_link_stays_open_while_bytes_arrive_and_closes_when_they_stop() {
     const CHUNK_BYTES: usize = 16 << 10;
     const CHUNKS: u32 = 100;
     let (_fake, server, _) = start_pair().await;
     let relay = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    // Otherwise the kernel would buffer a whole flow-control window.
+    set_socket_recv_buffer_size(&relay, 8 * CHUNK_BYTES).expect("a valid size");
     let links = dial(relay.local_addr().expect("bound"), CLUSTER, limits());
     let falls_silent = CancellationToken::new();
     let run_relay = async {
@@ -366,29 +370,31 @@ async fn narrow_link_stays_open_while_bytes_arrive_and_closes_when_they_stop() {
             {
                 tokio::time::sleep(Timeouts::LOCAL.keep_alive_timeout * 2 / CHUNKS).await;
             }
-            Ok(())
+            std::io::Result::Ok(())
         };
         let wide = tokio::io::copy(&mut replies, &mut to_caller);
-        falls_silent
-            .run_until_cancelled(futures::future::try_join(narrow, wide))
-            .await;
+        // Replies flow until the callee gives up, but the caller never sees it close.
+        let _ = tokio::join!(falls_silent.run_until_cancelled(narrow), wide);
         std::future::pending::<std::io::Result<()>>().await
     };
-    let calls = async {
-        let padding = vec![0; CHUNK_BYTES * CHUNKS as usize].into();
+    let send = |bytes: usize| {
         let entry = TestEntry {
-            padding,
+            padding: vec![0; bytes].into(),
             syncs: false,
         };
         let request = Request {
             request: Some(RequestKind::TestEntry(entry)),
         };
-        let reply = links
-            .call(node(2), Lane::Traffic, LONG_TIMEOUT, request)
-            .await;
+        links.call(node(2), Lane::Traffic, grpc::PING_TIMEOUT / 2, request)
+    };
+    let calls = async {
+        let reply = send(CHUNK_BYTES * CHUNKS as usize).await;
         assert_eq!(reply, Ok(Response::default()));
+        // Flushes the outstanding ping, so that a new one is due during the silence.
+        assert_eq!(call(&links, 5).await, Ok(echo_response(5)));
         falls_silent.cancel();
-        assert_eq!(call(&links, 5).await, Err(Error::Unreachable(node(2))));
+        let reply = send(grpc::WINDOW_BYTES as usize).await;
+        assert_eq!(reply, Err(Error::Unreachable(node(2))));
     };
     tokio::select! {
         biased;
