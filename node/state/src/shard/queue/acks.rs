@@ -130,8 +130,8 @@ pub(crate) fn trim_entries(
 }
 
 /// Like [`trim_and_report`], but does not write a `Trim` row. Returns `OutboxFull` and writes
-/// nothing if the receipts do not fit in the outbox. Entries are deleted before the senders are
-/// notified, so that each entry is read only once.
+/// nothing if the receipts do not fit in the outbox. Entries are usually deleted before the senders
+/// are notified, so that each entry is read only once.
 fn try_trim_and_report(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<Admission, Error> {
     // Without devices, entries that are not history are retained until a device is added or they
     // expire.
@@ -146,6 +146,16 @@ fn try_trim_and_report(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<
         .queue
         .trimmable_seq
         .max(slowest_seq.min(user.history.released_seq()));
+    // Deleting first would split a watermark at the last deleted entry, and so show the sender how
+    // far the user's other devices are (C16).
+    let unreported = user.queue.receipts_issued_seq + 1..user.queue.delivered_seq;
+    if unreported.contains(&user.queue.trimmable_seq) {
+        let admission = delivery_tracking::report_delivered(ctx, user)?;
+        if !admission.is_outbox_full() {
+            trim_entries(ctx, user)?;
+        }
+        return Ok(admission);
+    }
     let old_trimmed_seq = user.queue.trimmed_seq;
     if trim_entries(ctx, user)?.is_outbox_full() {
         return Ok(Admission::OutboxFull);

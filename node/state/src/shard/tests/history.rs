@@ -75,6 +75,21 @@ fn new_devices_get_both_sides_with_receipts() {
     assert_eq!(pending_receipts(&shard), []);
 }
 
+/// Two receipts would tell the sender that no other device still needs the first message.
+#[test]
+fn ack_across_the_end_of_the_window_yields_one_receipt() {
+    let mut shard = Shard::new();
+    shard.limits.history_ms = 60_000;
+    fill_queue(&mut shard, 1..=1);
+    shard.now_ms += 120_000;
+    fill_queue(&mut shard, 2..=2);
+    clean_up(&mut shard);
+    shard.drain_outbox();
+    shard.ack("bob", 1, 2).unwrap();
+    assert_eq!(shard.seqs("bob"), [2]);
+    assert_eq!(pending_receipts(&shard).len(), 1);
+}
+
 #[test]
 fn xmpp_and_service_devices_get_only_undelivered_messages() {
     for (name, has_password) in [("gajim", true), ("service", false)] {
