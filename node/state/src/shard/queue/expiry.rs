@@ -74,7 +74,7 @@ fn continue_pass(
     };
     let (expired_entries, retained_entries): (Vec<_>, Vec<_>) = scanned_entries
         .into_iter()
-        .partition(|entry| entry.expires_ms <= cutoff_ms && !is_unreported(entry));
+        .partition(|entry| expiry_due_ms(ctx, &user, entry) <= cutoff_ms && !is_unreported(entry));
     let withheld = withheld::load(ctx, &user, None)?;
     *budget -= withheld.len().min(*budget);
     let (withheld, still_withheld): (Vec<_>, Vec<_>) = withheld
@@ -92,7 +92,7 @@ fn continue_pass(
     if let Some(window) = &mut user.history.window {
         let old_entries = retained_entries
             .iter()
-            .take_while(|entry| history::is_outside_window(ctx, entry.accepted_ms));
+            .take_while(|entry| history::is_outside_window(ctx, user_id, entry.accepted_ms));
         window.released_seq =
             old_entries.fold(window.released_seq, |seq, entry| seq.max(entry.seq));
     }
@@ -133,21 +133,25 @@ fn continue_pass(
 
 /// Returns the time at which the expiry pass must next read an entry that it retains.
 fn entry_due_ms(ctx: &Context<'_>, user: &Account<'_>, entry: &EntryHeader) -> u64 {
-    if entry.expires_ms <= cleanup_schedule::expiry_cutoff_ms(ctx) {
-        return ctx.now().saturating_add(EXPIRY_RETRY_DELAY_MS);
+    let due_ms = expiry_due_ms(ctx, user, entry);
+    if due_ms <= cleanup_schedule::expiry_cutoff_ms(ctx) {
+        ctx.now().saturating_add(EXPIRY_RETRY_DELAY_MS)
+    } else if entry.seq > user.history.released_seq() {
+        due_ms.min(history::release_due_ms(ctx, user.id, entry.accepted_ms))
+    } else {
+        due_ms
     }
+}
+
+/// Returns the time from which a pass deletes an entry as expired, whatever caused the pass.
+fn expiry_due_ms(ctx: &Context<'_>, user: &Account<'_>, entry: &EntryHeader) -> u64 {
     // If the window is as long as the default time to live, all entries expire inside it. They
     // share the regular passes instead of causing one each.
     let is_long_lived = entry.expires_ms - entry.accepted_ms > ctx.limits.history_ms / 2;
-    let expiry_due_ms = if entry.seq <= user.history.seq && is_long_lived {
+    if entry.seq <= user.history.seq && is_long_lived {
         history::next_pass_ms(ctx, user.id, entry.expires_ms)
     } else {
         entry.expires_ms
-    };
-    if entry.seq > user.history.released_seq() {
-        expiry_due_ms.min(history::release_due_ms(ctx, user.id, entry.accepted_ms))
-    } else {
-        expiry_due_ms
     }
 }
 

@@ -47,9 +47,10 @@ pub(crate) fn retain_next(ctx: &mut Context<'_>, user: &mut Account<'_>) {
     }
 }
 
-/// Whether an entry or receipt that was stored at `stored_ms` is too old to be retained.
-pub(crate) fn is_outside_window(ctx: &Context<'_>, stored_ms: u64) -> bool {
-    stored_ms.saturating_add(ctx.limits.history_ms) <= ctx.now()
+/// Whether an entry or receipt that was stored at `stored_ms` is due for release. An earlier pass
+/// leaves it alone, or its absence would show that something had caused that pass (C17).
+pub(crate) fn is_outside_window(ctx: &Context<'_>, user_id: UserRef<'_>, stored_ms: u64) -> bool {
+    release_due_ms(ctx, user_id, stored_ms) <= cleanup_schedule::expiry_cutoff_ms(ctx)
 }
 
 /// Returns the time of the pass that releases an entry or receipt that was stored at `stored_ms`.

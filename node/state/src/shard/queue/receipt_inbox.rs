@@ -70,7 +70,8 @@ pub(crate) fn advance_history_window(
     let revisions = window.released_revision + 1..user.receipts.next_revision;
     let rows = load_rows(ctx, user.id, revisions, TRIM_STEP_ROWS_MAX + 1)?;
     for (index, (revision, row)) in rows.into_iter().enumerate() {
-        if index == TRIM_STEP_ROWS_MAX || !history::is_outside_window(ctx, row.written_ms) {
+        if index == TRIM_STEP_ROWS_MAX || !history::is_outside_window(ctx, user.id, row.written_ms)
+        {
             let due_ms = history::release_due_ms(ctx, user.id, row.written_ms);
             cleanup_schedule::schedule_expiry(ctx, user, due_ms);
             break;

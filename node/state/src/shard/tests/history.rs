@@ -90,6 +90,25 @@ fn ack_across_the_end_of_the_window_yields_one_receipt() {
     assert_eq!(pending_receipts(&shard).len(), 1);
 }
 
+/// A message that disappeared earlier would show that another one has caused a pass.
+#[test]
+fn history_is_deleted_only_by_the_regular_passes() {
+    for ttl_ms in [WINDOW_MS - DAY_MS, 2 * WINDOW_MS] {
+        let mut shard = Shard::new();
+        shard.limits.history_ms = WINDOW_MS;
+        shard.accept("alice", "bob", SendItem { ttl_ms, ..item(1) });
+        shard.ack("bob", 1, 1).unwrap();
+        let ttl_ms = ttl_ms.min(WINDOW_MS);
+        shard.accept("alice", "bob", SendItem { ttl_ms, ..item(2) });
+        shard.now_ms += ttl_ms;
+        clean_up(&mut shard);
+        assert_eq!(shard.seqs("bob"), [1]);
+        shard.now_ms += WINDOW_MS / 16 + 1_000;
+        clean_up(&mut shard);
+        assert!(shard.seqs("bob").is_empty());
+    }
+}
+
 #[test]
 fn xmpp_and_service_devices_get_only_undelivered_messages() {
     for (name, has_password) in [("gajim", true), ("service", false)] {
