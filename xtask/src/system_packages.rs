@@ -17,11 +17,11 @@ use crate::workspace::{output, run};
 /// The location of JNA on Debian and Ubuntu.
 pub(crate) const JNA_JAR: &str = "/usr/share/java/jna.jar";
 
-/// Minimum Node.js version for the web build and the SDK, which requires `node:sqlite`.
-const MIN_NODE_VERSION: [u32; 2] = [22, 13];
+/// Minimum major version of Node.js for the web build and the SDK.
+const NODE_MAJOR_VERSION: u32 = 26;
 /// Versions installed from the npm registry if the system's Node.js is too old.
-const NODE_VERSION: &str = "22.24.0";
-const NPM_VERSION: &str = "10.9.11";
+const NODE_VERSION: &str = "26.15.1";
+const NPM_VERSION: &str = "11.21.3";
 
 /// Ensures that libclang and a C++ compiler are installed.
 ///
@@ -111,36 +111,39 @@ pub(crate) fn ensure_java() -> Result<()> {
 }
 
 /// Returns a `PATH` value that provides `node` and `npm`. If the system's Node.js is missing or too
-/// old, installs version 22 under `target`: from conda-forge if possible,
-/// otherwise from npm.
+/// old, installs one under `target`: from conda-forge if possible, otherwise from npm.
 ///
 /// # Errors
 ///
 /// Fails if no suitable version is present or can be installed.
 pub(crate) fn path_with_node(target: &Path) -> Result<OsString> {
     let path = env::var_os("PATH").unwrap_or_default();
-    if has_node(MIN_NODE_VERSION) {
+    if has_node() {
         ensure_command("npm", &["--version"], "npm")?;
         return Ok(path);
     }
-    let prefix = target.join("nodejs-22");
+    let prefix = target.join(format!("nodejs-{NODE_MAJOR_VERSION}"));
     let binaries = prefix.join("bin");
     if !["node", "npm"]
         .iter()
         .all(|name| binaries.join(name).exists())
     {
-        install_node(&prefix)
-            .context("failed to install Node.js 22.13 or later; see nodejs.org")?;
+        install_node(&prefix).with_context(|| {
+            format!("failed to install Node.js {NODE_MAJOR_VERSION}; see nodejs.org")
+        })?;
     }
     let directories = [binaries].into_iter().chain(env::split_paths(&path));
     Ok(env::join_paths(directories)?)
 }
 
 fn install_node(prefix: &Path) -> Result<()> {
-    println!("installing Node.js 22 into {}", prefix.display());
+    println!(
+        "installing Node.js {NODE_MAJOR_VERSION} into {}",
+        prefix.display()
+    );
     // Discard an incomplete installation.
     let _ = fs::remove_dir_all(prefix);
-    if conda::create(prefix, &["nodejs=22"]).is_ok() {
+    if conda::create(prefix, &[&format!("nodejs={NODE_MAJOR_VERSION}")]).is_ok() {
         return Ok(());
     }
     ensure_command("npm", &["--version"], "npm")?;
@@ -158,13 +161,11 @@ fn install_node(prefix: &Path) -> Result<()> {
     run(npm.arg("--prefix").arg(prefix))
 }
 
-fn has_node(min_version: [u32; 2]) -> bool {
+fn has_node() -> bool {
     let version = output(Command::new("node").args(["--print", "process.versions.node"]));
     let version = version.unwrap_or_default();
-    let numbers = version
-        .split('.')
-        .map_while(|part| part.parse::<u32>().ok());
-    numbers.ge(min_version)
+    let major = version.split('.').next().and_then(|part| part.parse().ok());
+    major >= Some(NODE_MAJOR_VERSION)
 }
 
 /// Ensures that Chromium, Firefox and WebKit are installed for the web app tests. Returns whether

@@ -1,4 +1,4 @@
-/** Node.js entry point of the Roost SDK. Requires Node.js 22.13 or later. */
+/** Node.js entry point of the Roost SDK. Requires Node.js 26 or later. */
 
 import { Roost, type RoostOptions } from './client.js'
 import { openSqlite } from './sqlite.js'
