@@ -21,7 +21,7 @@ jobs:
     # The browser tests use Debian's packages. The chaos tests need root, network namespaces and
     # loop devices.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size=2g
     env:
       CARGO_INCREMENTAL: "0"
@@ -62,7 +62,7 @@ jobs:
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

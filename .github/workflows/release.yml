@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 240
     # Debian 12 determines the oldest glibc that the binary runs with. The tests need privileges.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size=2g
     env:
       CARGO_INCREMENTAL: "0"

@@ -1,20 +1,19 @@
 //! Dependency checks.
 //!
-//! cargo-deny enforces the rules in `deny.toml`, cargo-machete finds unused dependencies, and this
-//! module verifies that tests and binaries enable the same features. Only [`advisories`] needs
-//! network access beyond the crate registry.
+//! cargo-deny enforces the rules in `deny.toml`, and this module verifies that tests and binaries
+//! enable the same features. Only [`advisories`] needs network access beyond the crate registry.
 
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 
-use crate::tools::{CARGO_DENY, CARGO_MACHETE};
+use crate::tools::CARGO_DENY;
 use crate::workspace::{Workspace, output, run};
 
 /// Packages as named by `cargo tree`, each with its enabled features.
 type Packages = BTreeSet<(String, String)>;
 
-/// Checks licenses, duplicate versions, unused dependencies and features.
+/// Checks licenses, duplicate versions and features.
 ///
 /// # Errors
 ///
@@ -22,7 +21,6 @@ type Packages = BTreeSet<(String, String)>;
 pub(crate) fn audit(workspace: &Workspace) -> Result<()> {
     let results = [
         deny(workspace, &["licenses", "bans", "sources"]),
-        check_unused(workspace),
         check_features(workspace),
     ];
     let errors = results.into_iter().filter_map(Result::err);
@@ -43,12 +41,6 @@ pub(crate) fn advisories(workspace: &Workspace) -> Result<()> {
 fn deny(workspace: &Workspace, checks: &[&str]) -> Result<()> {
     let mut deny = CARGO_DENY.command(workspace)?;
     run(deny.args(["--locked", "--workspace", "check"]).args(checks))
-}
-
-fn check_unused(workspace: &Workspace) -> Result<()> {
-    // `--with-metadata` would also cover dev-dependencies, but it downloads the crates of every
-    // platform and reports build dependencies that are in use.
-    run(CARGO_MACHETE.command(workspace)?.arg("--skip-target-dir"))
 }
 
 fn check_features(workspace: &Workspace) -> Result<()> {

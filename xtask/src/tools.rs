@@ -26,11 +26,6 @@ pub(crate) const CARGO_DENY: Tool = Tool {
     version: "0.19.0",
 };
 
-pub(crate) const CARGO_MACHETE: Tool = Tool {
-    name: "cargo-machete",
-    version: "0.9.1",
-};
-
 pub(crate) const CARGO_DEB: Tool = Tool {
     name: "cargo-deb",
     version: "3.8.0",
@@ -141,7 +136,6 @@ fn conda_tool(workspace: &Workspace, name: &str, package: &str) -> Option<Comman
 
 fn tool_command(workspace: &Workspace, binary: &Path) -> Command {
     let mut command = Command::new(binary);
-    // With `CARGO` set, cargo-machete may assume that its first argument is a subcommand name.
-    command.current_dir(&workspace.root).env_remove("CARGO");
+    command.current_dir(&workspace.root);
     command
 }

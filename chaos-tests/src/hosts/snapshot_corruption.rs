@@ -69,7 +69,7 @@ impl Corruptor {
     fn try_consume(&self) -> bool {
         let result = self
             .remaining
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
                 remaining.checked_sub(1)
             });
         result.is_ok()

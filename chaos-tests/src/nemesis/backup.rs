@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
-use rand::{Rng as _, RngCore as _};
+use rand::{Rng as _, RngExt as _};
 use roost_client::{Accounts, AttachOptions, Client, Credentials, File, Incoming, SendOptions};
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use roost_checker::history::Event;

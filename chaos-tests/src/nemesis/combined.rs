@@ -4,7 +4,7 @@
 //! replicas, so the majority keeps serving. Each fault is verified while the earlier ones are still
 //! active.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::{Fault, FaultContext, FaultFuture};
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use rand::Rng as _;
+use rand::RngExt as _;
 use roost_client::{Accounts, Client, SendOptions};
 use tokio::task::JoinSet;
 

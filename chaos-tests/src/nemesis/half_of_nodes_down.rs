@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
-use rand::Rng as _;
+use rand::RngExt as _;
 use roost_client::Credentials;
 
 use super::clock_skew::ClockSkew;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use roost_client::{Credentials, Cursor, Incoming};
 
 use super::{Fault, FaultContext, FaultFuture};

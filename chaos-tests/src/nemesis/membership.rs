@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use roost_admin_client::AdminError;
 use roost_proto::admin::{RecoverShardRequest, Shard, StatusResponse};
 use roost_proto::storage::NodeState;

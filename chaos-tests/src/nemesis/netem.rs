@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::{Fault, FaultContext, FaultFuture};
 use crate::hosts::{CLIENT_HOST, Delay, PACKET_BYTES_MIN, SMALL_PACKET_BYTES_MAX};

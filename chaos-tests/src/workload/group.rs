@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use futures::future::{try_join, try_join_all};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_client::wire::accounts::ChangeGroupRequest;
 use roost_client::{AccountClient, AttachOptions, Client, Credentials, Incoming, SendOptions};
 use tokio::sync::watch;

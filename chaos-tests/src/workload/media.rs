@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use prost::Message as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use roost_client::{
     AccountClient, AttachOptions, Client, Credentials, Error, File, Incoming, Kind, SendOptions,
     message_file,

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use roost_client::{AttachOptions, Credentials, Cursor, Incoming};
 use tokio::time::{sleep, timeout, timeout_at};

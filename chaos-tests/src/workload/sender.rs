@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_client::{Credentials, SendResult, Status};
 use tokio::time::{Instant, sleep_until};
 

@@ -60,7 +60,7 @@ async fn fill(server: &str, credentials: &str, path: &str) -> Result {
         .split_whitespace()
         .collect();
     for _ in 0..MESSAGES {
-        let text = Vec::from_iter(words.choose_multiple(&mut rand::rng(), 10).copied()).join(" ");
+        let text = Vec::from_iter(words.sample(&mut rand::rng(), 10).copied()).join(" ");
         roost.send(user.clone(), text, None).await?;
     }
     if !roost.sync(3_600_000).await? {

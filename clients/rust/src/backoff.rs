@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// A delay that doubles with each consecutive failure.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use rand::Rng;
+use rand::RngExt;
 use tonic::transport::Uri;
 
 use crate::tls::{CaLoadError, TlsVerifier, Trust};

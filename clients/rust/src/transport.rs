@@ -31,7 +31,10 @@ impl Proxy {
     /// [`Error::Invalid`] for any other URL.
     pub fn parse(url: &str) -> Result<Self, Error> {
         let any_server = Uri::from_static("https://server");
-        let proxy = Matcher::builder().all(url).build().intercept(&any_server);
+        let proxy = Matcher::builder()
+            .all(url)
+            .build_lossy()
+            .intercept(&any_server);
         let reason = "a proxy's URL must be http://host:port, optionally with user:password@";
         proxy
             .filter(|proxy| proxy.uri().scheme_str() == Some("http"))

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use roost_base::ids::ReplicaId;
 use roost_base::versions::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
 use roost_cluster::raft::Import;

@@ -6,7 +6,7 @@ use std::panic;
 use std::sync::Once;
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// Maximum input size.
 const INPUT_BYTES_MAX: usize = 4096;

@@ -15,3 +15,7 @@ pub mod recording_client;
 pub mod seaweedfs;
 pub mod test_cluster;
 pub mod xmpp_client;
+
+// Listed only to enable features; see the manifest.
+use prost_reflect as _;
+use regex_syntax as _;

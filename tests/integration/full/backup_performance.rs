@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
-use rand::RngCore as _;
+use rand::Rng as _;
 use roost_client::{Accounts, Client, SendOptions};
 use roost_test_harness::backups::{Backups, start_empty_nodes};
 use roost_test_harness::cli_runner;

@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_client::wire::accounts::ChangeGroupRequest;
 use roost_client::{
     AttachOptions, Client, Credentials, File, Incoming, Options, SendOptions, Status,

@@ -105,7 +105,7 @@ pub(crate) async fn api_request(
 ) -> Result<(u16, Value)> {
     let address = url.trim_start_matches("http://").parse()?;
     let line = call.replace(' ', " /api/v1/");
-    let body = Some(body.to_string()).filter(|_| !body.is_null());
+    let body = (!body.is_null()).then(|| body.to_string());
     let body = body.unwrap_or_default();
     let request = format!(
         "{line} HTTP/1.0\r\nauthorization: Bearer {token}\r\ncontent-length: {}\r\n\r\n{body}",

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_chaos_tests::workload::{self, WorkloadConfig};
 use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use tokio::time::sleep;

@@ -6,7 +6,9 @@ use crate::workspace::{Workspace, run};
 
 pub(super) fn lints(workspace: &Workspace) -> Result<()> {
     let mut clippy = workspace.compile("clippy");
-    run(clippy.args(["--all-targets", "--", "--deny", "warnings"]))
+    // Unlike clippy's `--deny`, this covers cargo's own lints, such as unused dependencies.
+    clippy.env("CARGO_BUILD_WARNINGS", "deny");
+    run(clippy.args(["--all-targets", "--keep-going"]))
 }
 
 pub(super) fn build(workspace: &Workspace) -> Result<()> {

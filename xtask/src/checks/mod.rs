@@ -75,7 +75,7 @@ const CHECKS: &[Check] = &[
     },
     Check {
         name: "dependencies",
-        description: "Licenses, duplicate versions, unused dependencies and features",
+        description: "Licenses, duplicate versions and features",
         tier: Tier::Extended,
         prerequisite: Prerequisite::Sources,
         run: |workspace, _| dependency_checks::audit(workspace).map(passed),
@@ -120,7 +120,7 @@ const CHECKS: &[Check] = &[
     },
     Check {
         name: "lints",
-        description: "Clippy, with warnings as errors",
+        description: "Clippy and unused dependencies, with warnings as errors",
         tier: Tier::Extended,
         prerequisite: Prerequisite::RocksDb,
         run: |workspace, _| lints(workspace).map(passed),

@@ -16,7 +16,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use history_adapter::StoreMirror;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_client::{Credentials, Incoming, SendResult, Status};
 use subprocess::{SdkLauncher, SdkProcess};
 use tokio::sync::watch;

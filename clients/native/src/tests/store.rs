@@ -3,7 +3,7 @@
 use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_api::v1;
 
 use super::{KEY, NOW_MS, frame, text_from_bob};

@@ -29,7 +29,7 @@ pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
             .borrow_and_update()
             .iter()
             .cloned()
-            .choose_multiple(&mut rand::rng(), BATCH_MAX);
+            .sample(&mut rand::rng(), BATCH_MAX);
         if let (Ok(()), Ok(true)) = (
             fetch_contacts(login).await,
             fetch_profiles(login, ids).await,

@@ -18,7 +18,7 @@ use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message as _;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_base::ids::NodeId;
 use roost_proto::peer::{Frame, Message, message, raft_request, request};
 use tokio::sync::{Notify, mpsc};

@@ -6,13 +6,13 @@
 use roost_base::failpoints::{self, Failpoint};
 use roost_base::ids::user_hash;
 use roost_proto::peer::shard_request::Request;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::{Error, Replica};
 use crate::blobs::BlobId;
 
 /// The [hashes](user_hash) of the users whose rows a request reads or changes.
-pub type Subjects = SmallVec<[u64; 1]>;
+pub type Subjects = SmallVec<u64, 1>;
 
 /// Returns the subjects of a request. A request to the shard as a whole does not have any.
 #[must_use]
@@ -57,7 +57,7 @@ pub fn subjects(request: &Request) -> Subjects {
         | Request::PrepareBackup(_)
         | Request::ReadLogPosition(_) => return Subjects::new(),
     };
-    smallvec![user_hash(user)]
+    Subjects::from([user_hash(user)])
 }
 
 impl Replica {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use roost_base::ids::{ReplicaId, UserRef};
 use roost_state::rows::{self, Row as _};
 use roost_state::storage::keys::StatePrefix;

@@ -54,7 +54,7 @@ impl EgressProxy {
         let matcher = Matcher::builder()
             .https(self.https.as_ref()?)
             .no(&self.bypass);
-        matcher.build().intercept(uri)
+        matcher.build_lossy().intercept(uri)
     }
 }
 

@@ -374,7 +374,7 @@ mod tests {
 
     use futures::future::join_all;
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use roost_state::testing::seeds;
 
     use super::*;

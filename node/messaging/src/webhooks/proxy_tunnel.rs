@@ -146,7 +146,7 @@ mod tests {
             let url = "https://bot.invalid:8443/roost?a=b";
             let proxy = Matcher::builder()
                 .https(proxy)
-                .build()
+                .build_lossy()
                 .intercept(&url.parse().unwrap());
             let client = http_client::client("http:").unwrap();
             let request = client.post(url).body("ping").build().unwrap();

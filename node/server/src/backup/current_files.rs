@@ -114,7 +114,7 @@ mod tests {
     use bytes::Bytes;
     use futures::{Stream, stream};
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use roost_proto::peer::ListFiles;
     use roost_state::shard::read;
     use roost_state::testing::shard_fixture::{DAY_MS, Shard};

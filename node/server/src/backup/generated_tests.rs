@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::{Stream, stream};
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use ring::digest::{SHA256, digest};
 use roost_admin_client::AdminError;
 use roost_base::auth::ClusterSecret;

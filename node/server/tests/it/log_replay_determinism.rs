@@ -15,7 +15,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_cluster::peer::simulated_network::Network;
 use roost_cluster::peer::{LinkId, LinkLimits, LinkPushes, Peers, Service};

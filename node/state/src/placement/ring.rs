@@ -84,7 +84,7 @@ impl RingHash for ExplicitHash {
 /// documented bytes. The buffer is stored inline, because allocating would more than double the
 /// time to build a large ring.
 #[derive(Default)]
-struct BufferedHasher(SmallVec<[u8; 24]>);
+struct BufferedHasher(SmallVec<u8, 24>);
 
 impl Hasher for BufferedHasher {
     fn finish(&self) -> u64 {
@@ -92,7 +92,7 @@ impl Hasher for BufferedHasher {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        self.0.extend_from_slice(bytes);
+        self.0.extend(bytes);
     }
 }
 

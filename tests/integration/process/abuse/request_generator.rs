@@ -13,7 +13,7 @@ use prost_reflect::{
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_proto::v1;
 use roost_test_harness::test_cluster::list_files;
 

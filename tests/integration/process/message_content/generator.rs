@@ -4,7 +4,7 @@
 use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_client::wire::v1::{Cursor, Custom, File, Kind, Reference, Stanza};
 
 /// Text that a sender puts only where XMPP clients would find it.

@@ -77,6 +77,10 @@ impl ReplicaLink {
         }
     }
 
+    #[expect(
+        clippy::result_large_err,
+        reason = "openraft's traits return this error by value"
+    )]
     async fn send_snapshot(
         &mut self,
         vote: Vote,

@@ -180,7 +180,8 @@ impl Candidate {
         }
         let last_contact = self.local.contact.last_leader_contact();
         // An uncommitted vote refers to a candidate, which means that there is no leader.
-        let leader = Some(metrics.vote.leader_id.node_id).filter(|_| metrics.vote.is_committed());
+        let vote = &metrics.vote;
+        let leader = vote.is_committed().then_some(vote.leader_id.node_id);
         let node = leader.and_then(|leader| members.get_node(&leader));
         let is_connected = node.is_some_and(|node| !unreachable.contains(node));
         ElectionDeadline::At(last_contact + self.election_timeout(is_connected))

@@ -493,7 +493,7 @@ async fn reads_are_confirmed_on_slow_disks() {
     let leader = cluster.group(cluster.leader().await);
     let proposer = leader.clone();
     let proposals = tokio::spawn(async move {
-        for number in 7.. {
+        for number in 7..100_000 {
             proposer.propose(batch(number)).await.unwrap();
         }
     });

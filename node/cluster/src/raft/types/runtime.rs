@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, TokioInstant, TokioRuntime};
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
 /// The runtime that openraft uses; see the module docs. Tests control time by pausing Tokio's
 /// clock.
@@ -80,7 +80,7 @@ impl AsyncRuntime for Runtime {
 thread_local! {
     /// Timeout that replaces openraft's own timeout for the next call that it awaits.
     static NEXT_TIMEOUT: Cell<Option<Duration>> = const { Cell::new(None) };
-    static RNG: RefCell<SmallRng> = RefCell::new(SmallRng::from_os_rng());
+    static RNG: RefCell<SmallRng> = RefCell::new(rand::make_rng());
 }
 
 /// Overrides the timeout of the call that openraft is currently making. openraft 0.9 has a single
@@ -99,7 +99,7 @@ pub fn seed(seed: u64) {
 
 /// Returns a random number below `end` from this thread's generator.
 pub(crate) fn random_below(end: u64) -> u64 {
-    RNG.with_borrow_mut(|rng| rand::Rng::random_range(rng, 0..end.max(1)))
+    RNG.with_borrow_mut(|rng| rng.random_range(0..end.max(1)))
 }
 
 /// Returns a random 64-bit number, for ids that must be unique.

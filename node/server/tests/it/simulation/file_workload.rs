@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, RngCore as _};
+use rand::{Rng as _, RngExt as _};
 use roost_base::ids::{ShardId, UserId};
 use roost_checker::files::SentFile;
 use roost_cluster::blobs::BLOCK_BYTES;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use roost_base::ids::{ShardId, UserId};
 use roost_checker::group::{Group, Log};

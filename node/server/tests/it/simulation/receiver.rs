@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use roost_checker::history::{ClientId, Device, Digest, Event, MessageRef};
 use roost_messaging::session::WINDOW_ENTRIES_MAX;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_base::auth::DeviceKey;
 use roost_base::ids::{ReplicaId, UserId};
 use roost_checker::history::{Device, Event, Record};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use roost_checker::history::{ClientId, DeliveryStatus, Digest, Event, MessageRef};
 use roost_proto::v1::{Code, Hello, Kind, Send, SendResponse, Status, client_frame, server_frame};

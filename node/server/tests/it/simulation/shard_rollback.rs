@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_base::auth::ClusterSecret;
 use roost_base::config::Config;
 use roost_base::ids::{ReplicaId, ShardId, UserRef};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_base::ids::ShardId;
 use roost_base::metrics::{BATCH_COMMANDS, FRAME_MESSAGES};
 use roost_proto::storage::change_group::Action;

@@ -589,7 +589,7 @@ impl Model {
                 removed_seqs.push(entry_ref);
             }
         }
-        user.due_ms = Some(next_ms).filter(|_| !user.queue.is_empty());
+        user.due_ms = (!user.queue.is_empty()).then_some(next_ms);
         if !removed_seqs.is_empty() {
             user.trimmable_seq = match user.queue.first() {
                 Some(first) => user.trimmable_seq.max(first - 1),

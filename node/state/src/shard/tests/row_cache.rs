@@ -1,7 +1,7 @@
 //! Tests for the row cache, with more users than it can hold.
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{self, Send};
 

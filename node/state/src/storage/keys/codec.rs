@@ -90,7 +90,7 @@ impl<'a> Key<'a> {
             Self::DeletedRange(column, bounds) => {
                 let length = u16::try_from(bounds.len()).expect("key length fits in a u16");
                 let mut key = (DELETED_RANGE, column as u8, length).bytes();
-                key.extend_from_slice(bounds);
+                key.extend(bounds);
                 key
             }
             Self::Vote(replica) => (replica.0, 1_u8).bytes(),

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 pub(crate) const STATE_PREFIX_BYTES: usize = size_of::<u64>() + size_of::<u32>();
 
 /// An encoded key. The inline capacity is enough for two user hashes, a device id and a UUID.
-pub type KeyBytes = SmallVec<[u8; 96]>;
+pub type KeyBytes = SmallVec<u8, 96>;
 
 /// The key prefix of a replica's applied state: the replica id and its state generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -87,7 +87,7 @@ impl<const N: usize> KeyParts for [u8; N] {
     type Owned = Self;
 
     fn put(self, key: &mut KeyBytes) {
-        key.extend_from_slice(&self);
+        key.extend(self);
     }
 
     fn take(rest: &mut &[u8]) -> Option<Self> {
@@ -104,7 +104,7 @@ impl KeyParts for &str {
 
     fn put(self, key: &mut KeyBytes) {
         debug_assert!(!self.contains('\0'), "identifiers must not contain NUL");
-        key.extend_from_slice(self.as_bytes());
+        key.extend(self.as_bytes());
         key.push(0);
     }
 

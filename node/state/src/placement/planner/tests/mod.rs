@@ -735,7 +735,7 @@ fn unavailable_shard_does_not_block_others() {
     cluster.set_state(4, AdminState::Lost);
     cluster.step();
     (cluster.nodes[4].accepts_replicas, cluster.nodes[4].liveness) = (false, Liveness::Suspect);
-    let stuck_moves: Vec<Move> = cluster.active_moves.drain(..).collect();
+    let stuck_moves = std::mem::take(&mut cluster.active_moves);
     let stuck_moves: Vec<Move> = stuck_moves
         .into_iter()
         .filter(|m| !cluster.is_available(m.shard))

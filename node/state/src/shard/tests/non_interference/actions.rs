@@ -1,7 +1,7 @@
 //! The actions of users. Victims, their friends and observers all choose from the same set.
 
 use bytes::Bytes;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use roost_base::ids::{UserId, UserRef};
 use roost_proto::accounts::{Profile, PushService};
