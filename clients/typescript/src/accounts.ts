@@ -81,7 +81,7 @@ export function createAccountsClient(
 
 /** Retries a rate-limited call if the server suggests a short delay. */
 export async function withRetries<T>(call: () => Promise<T>): Promise<T> {
-  for (let waitedMs = 0; ; ) {
+  for (let waitedMs = 0; ;) {
     try {
       return await call()
     } catch (error) {

@@ -145,7 +145,7 @@ export class Bot {
 }
 
 async function nextUnhandled(tx: ReadTransaction, chat: string): Promise<Message | undefined> {
-  for (let afterSortKey = (await tx.get('chats', chat))?.handledUpTo ?? 0; ; ) {
+  for (let afterSortKey = (await tx.get('chats', chat))?.handledUpTo ?? 0; ;) {
     const page = await tx.scan('messages', {
       first: [chat, afterSortKey + 1],
       last: [chat, Infinity],

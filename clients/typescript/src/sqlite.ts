@@ -140,7 +140,7 @@ class SqliteTransaction implements WriteTransaction {
       `SELECT row FROM "${table}" WHERE ${conditions.join(' AND ')} ORDER BY ${orderBy.join()} LIMIT ?`,
     )
     // An undecodable row is skipped. It must not count, or callers would take it for the end.
-    for (let count = limit; ; ) {
+    for (let count = limit; ;) {
       const rows = select.all(
         ...keyParts(first ?? []),
         ...keyParts(last ?? []),

@@ -57,7 +57,7 @@ export async function clearChat(
     await markCleared(tx, chat, as === 'deleted', Date.now())
     upTo = (await tx.get('chats', chat))?.lastSortKey ?? 0
   })
-  for (let isDone = false; !isDone; )
+  for (let isDone = false; !isDone;)
     await context.updateAndSend(chat, async (tx) => {
       isDone = await clearChatStep(tx, chat, upTo)
     })

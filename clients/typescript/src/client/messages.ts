@@ -61,7 +61,7 @@ export async function search(
   const terms = fold(query).split(/\s+/)
   const matches = (text: string): boolean => terms.every((word) => text.includes(word))
   let results: Message[] = []
-  for (let first: [string, number] | undefined = [chat ?? '', 0]; first && !signal?.aborted; ) {
+  for (let first: [string, number] | undefined = [chat ?? '', 0]; first && !signal?.aborted;) {
     const range = { first, last: chat ? [chat, Infinity] : undefined, limit: SEARCH_PAGE_SIZE }
     const page: Message[] = await context.store.read((tx) => tx.scan('messages', range))
     results.push(...page.filter(({ content }) => matches(fold(searchableText(content)))))

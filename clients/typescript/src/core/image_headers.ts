@@ -81,7 +81,7 @@ function readDimensions(bytes: Uint8Array): ReturnType<typeof imageDimensionsFro
  * otherwise find different dimensions than we did.
  */
 function hasWellFormedSegments(bytes: Uint8Array): boolean {
-  for (let offset = 2; bytes[offset] === 0xff; ) {
+  for (let offset = 2; bytes[offset] === 0xff;) {
     const [marker = 0, high = 0, low = 0] = bytes.subarray(offset + 1, offset + 4)
     if (marker < 0xc0 || (marker >= 0xd0 && marker <= 0xda)) return false
     if (marker <= 0xc2) return true

@@ -52,7 +52,7 @@ export async function* newestFirst(
   chat: string,
   fromSortKey = Infinity,
 ): AsyncGenerator<Message, void> {
-  for (let last = fromSortKey; ; ) {
+  for (let last = fromSortKey; ;) {
     const page = await tx.scan('messages', {
       first: [chat],
       last: [chat, last],

@@ -40,7 +40,7 @@ export async function writeArchive(
   const key = await keyFromPassphrase(passphrase, salt)
   // Browsers move blobs to disk, so the archive does not have to fit into memory.
   const parts: Blob[] = []
-  for (let position: ExportPosition | 'end' | undefined; position !== 'end'; ) {
+  for (let position: ExportPosition | 'end' | undefined; position !== 'end';) {
     const { bytes, progress, next } = await exportPart(store, user, position)
     const sealed = await sealPart(key, parts.length, bytes)
     const length = new DataView(new ArrayBuffer(LENGTH_BYTES))

@@ -117,7 +117,7 @@ const messageBytes = ({ content }: Message): number =>
 
 async function estimateBytes(store: Pick<Store, 'read'>): Promise<number> {
   let bytes = 0
-  for (let first: Key | undefined = ['', 0]; first; ) {
+  for (let first: Key | undefined = ['', 0]; first;) {
     const range = { first, limit: PAGE_SIZE }
     const page: Message[] = await store.read((tx) => tx.scan('messages', range))
     for (const message of page) {
