@@ -125,14 +125,13 @@ fn test_binary(workspace: &Workspace) -> Result<PathBuf> {
         .arg("--message-format=json-render-diagnostics")
         .stderr(Stdio::inherit());
     let messages = output(&mut build)?;
-    let mut binaries = messages.lines().filter_map(|line| {
-        let (_, rest) = line.split_once(r#""executable":""#)?;
-        rest.split('"').next().map(PathBuf::from)
-    });
-    // Keep only test binaries, which are in `deps`. Regular binaries built for the tests are one
-    // directory up.
-    binaries
-        .find(|path| path.parent().is_some_and(|parent| parent.ends_with("deps")))
+    // Cargo also reports the regular binaries that it builds for the tests.
+    let tests = messages
+        .lines()
+        .filter(|line| line.contains(r#""kind":["test"]"#));
+    tests
+        .filter_map(|line| line.split_once(r#""executable":""#))
+        .find_map(|(_, rest)| rest.split('"').next().map(PathBuf::from))
         .context("cargo did not build the test binary")
 }
 

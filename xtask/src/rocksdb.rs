@@ -266,9 +266,9 @@ fn compile(
     library.context("cargo succeeded but did not produce the library")
 }
 
-/// Returns the files that build scripts have written and whose names contain `text`.
+/// Returns the files that the build script has written and whose names contain `text`.
 fn build_outputs(target: &Path, text: &str) -> impl Iterator<Item = PathBuf> {
-    let builds = entries(&target.join("release/build")).into_iter();
+    let builds = entries(&target.join("release/build").join(PACKAGE)).into_iter();
     let files = builds.flat_map(|build| entries(&build.join("out")));
     files.filter(move |file| {
         let name = file.file_name().unwrap_or_default();
