@@ -132,7 +132,8 @@ pub enum Purge {
     AfterErasure,
     /// Both promptly and after any erasure.
     Both,
-    /// With the owner's erasure, or when the store happens to compact it.
+    /// With the owner's erasure, or when the store happens to compact it. This also suits rows
+    /// that are only ever deleted as a range, as in an erasure or a change of owner.
     Lazily,
 }
 
