@@ -227,7 +227,7 @@ rows! {
     }
     /// The profile of a user, or the avatar of a group.
     Profile = 26, (owner: UserRef<'a>) => accounts::Profile {
-        caching: Uncached, owner: InKey, split: WithOwner, erasure: Delete, purge: Lazily,
+        caching: Uncached, owner: InKey, split: WithOwner, erasure: Delete, purge: Promptly,
         restore: Unchanged, export: Json(export::profile), new_owner: Delete,
     }
     /// A topic that a user publishes. Counted by [`Settings`].
