@@ -150,9 +150,12 @@ fn method(method: &ImplItemFn) -> String {
 fn property(field: &Field, has_default: bool) -> String {
     let name = source(&field.ident).to_upper_camel_case();
     let ty = type_name(&field.ty);
+    let empty_dictionary = format!(" = new {}();", ty.replacen("IReadOnly", "", 1));
     let (modifier, value) = match &*ty {
         _ if !has_default => ("required ", ""),
         "string" => ("", " = \"\";"),
+        // A collection expression cannot create a read-only dictionary.
+        _ if ty.starts_with("IReadOnlyDictionary") && ty.ends_with('>') => ("", &*empty_dictionary),
         _ if ty.ends_with([']', '>']) => ("", " = [];"),
         _ => ("", ""),
     };
