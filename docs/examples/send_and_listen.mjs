@@ -26,7 +26,9 @@
 import { randomBytes, randomUUID } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
+import { isIP } from "node:net";
 import { dirname, join, resolve } from "node:path";
+import { checkServerIdentity } from "node:tls";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
 
@@ -68,12 +70,18 @@ const { Messaging } = grpc.loadPackageDefinition(definition).roost.v1;
 
 const [address, scheme] = options.server.split("://").reverse();
 const isEncrypted = options.ca || scheme === "https";
+const host = new URL(`https://${address}`).hostname.replace(/^\[|\]$/g, "");
 // Never fall back to plaintext, because the first frame contains the device key.
 const channelCredentials = isEncrypted
-  ? grpc.credentials.createSsl(options.ca && readFileSync(options.ca))
+  ? grpc.credentials.createSsl(options.ca && readFileSync(options.ca), null, null, {
+      checkServerIdentity: (_, certificate) => checkServerIdentity(host, certificate),
+    })
   : grpc.credentials.createInsecure();
 const session = new Messaging(address.replace(/\/$/, ""), channelCredentials, {
   "grpc.keepalive_time_ms": 10_000,
+  // grpc-js sends the host as the TLS server name, and Node.js rejects an IP address there
+  // (RFC 6066, section 3). The certificate is still checked against `host`.
+  ...(isIP(host) && { "grpc.ssl_target_name_override": "roost.invalid" }),
 }).Session();
 
 const printJson = (line) => console.log(JSON.stringify(line));
