@@ -2,13 +2,13 @@
 // records the contents of its store.
 //
 // Each line on stdin is `{ text, from }`. The script sends `text`, if present, and prints one JSON
-// line. The line contains the stored messages from sort key `from` onward, and reports whether the
+// line. The line contains the stored messages from local id `from` onward, and reports whether the
 // user was notified that the server may have lost messages.
 
 import { existsSync } from 'node:fs'
 import { createInterface } from 'node:readline'
 import tls from 'node:tls'
-import { getText, open, openSqlite, SYSTEM_CHAT } from 'roost-sdk-js/node'
+import { open, openSqlite, SYSTEM_CHAT } from 'roost-sdk-js/node'
 
 const { path, nodes, credentials, chat } = JSON.parse(process.env.ROOST_DEVICE)
 
@@ -27,23 +27,25 @@ const roost = await open(path, nodes)
 for await (const line of createInterface(process.stdin)) {
   const { text, from } = JSON.parse(line)
   if (text) await roost.send(chat, text)
-  const storedMessages = await roost.getMessagesFrom(chat, from, Infinity)
+  const storedMessages = (await roost.getMessages(chat, Infinity))
+    .filter(({ localId }) => localId >= from)
+    .sort((a, b) => a.localId - b.localId)
   // These JSON keys must match the structs in chaos-tests/src/workload/sdk/subprocess.rs.
   const messages = storedMessages.map(
-    ({ sortKey, id, content, messageRef, queuePosition, status }) => ({
-      sort_key: sortKey,
+    ({ localId, id, text, messageRef, queuePosition, status }) => ({
+      local_id: localId,
       id,
-      text: getText(content),
+      text,
       message_ref: messageRef,
       queue_position: queuePosition,
       status: status && { type: status.type, code: status.code },
     }),
   )
-  const notices = await roost.getMessagesFrom(SYSTEM_CHAT, 0, Infinity)
+  const notices = await roost.getMessages(SYSTEM_CHAT, Infinity)
   console.log(
     JSON.stringify({
       messages,
-      has_history: (await roost.getServerHistoryMs()) > 0,
+      has_history: roost.account.serverHistoryMs > 0,
       has_loss_notice: notices.some(({ content }) => content.isRollback),
     }),
   )

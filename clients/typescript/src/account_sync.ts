@@ -1,10 +1,11 @@
 /**
  * Keeps the store in line with the account on the server, in the leader tab: sends changed chat
- * states, fetches the account after a sign-in, gap or restore, and deletes cleared messages.
+ * states, fetches the account after a sign-in, gap or restore, works off the queue of fetches, and
+ * deletes cleared messages.
  */
 
 import { create } from '@bufbuild/protobuf'
-import { type AccountsClient, ServerError } from './accounts.js'
+import { type AccountsClient, isFinal } from './accounts.js'
 import {
   applyStates,
   continueClearing,
@@ -12,18 +13,29 @@ import {
   newerFields,
   toWireState,
 } from './core/chat_state.js'
-import { storeContact } from './core/inbox.js'
-import { markAmbiguousNames } from './core/names.js'
+import { ServerError } from './core/errors.js'
+import { addFailure } from './core/failures.js'
 import {
+  completeFetch,
+  deferFetch,
+  fetchIfNew,
+  nextFetches,
+  queueFetch,
+  storeAvatar,
+  storeProfile,
+} from './core/fetches.js'
+import { getOrCreateGroup, storeGroup, storeMembership } from './core/groups.js'
+import { isAddress, isGroup } from './core/ids.js'
+import { storeContact } from './core/inbox.js'
+import {
+  type Fetch,
   getMetadata,
-  isGroup,
   type Store,
-  SYSTEM_CHAT,
   setMetadata,
   updateProfile,
   type WriteTransaction,
 } from './core/store.js'
-import type { Group } from './gen/roost/accounts/v1/accounts_pb.js'
+import type { Group as WireGroup } from './gen/roost/accounts/v1/accounts_pb.js'
 import { type ChatState, ContactSchema } from './gen/roost/v1/messaging_pb.js'
 
 /** The server's limit on the number of chat states per request. */
@@ -32,15 +44,12 @@ const BATCH_MAX = 100
 export interface AccountSyncContext {
   store: Pick<Store, 'read' | 'write'>
   accounts: AccountsClient
-  onChanged: (chats: string[]) => void
 }
 
 /** Does one piece of the work that needs no connection. Returns false if there is none. */
-export async function clearStep({ store, onChanged }: AccountSyncContext): Promise<boolean> {
-  if (!(await store.read((tx) => getMetadata(tx, 'clearingChats')))?.length) return false
-  const chat = await store.write(continueClearing)
-  if (chat) onChanged([chat])
-  return chat !== undefined
+export async function clearStep({ store }: AccountSyncContext): Promise<boolean> {
+  const chats = await store.read((tx) => getMetadata(tx, 'clearingChats'))
+  return Boolean(chats?.length) && store.write(continueClearing)
 }
 
 /** Sends a batch of changed chat states. Returns false if there are none. */
@@ -51,17 +60,19 @@ export async function sendStates({ store, accounts }: AccountSyncContext): Promi
     return { ids, chats: chats.filter((chat) => chat !== undefined) }
   })
   if (ids.length === 0) return false
-  // One malformed id must not make the server reject the others.
-  const states = chats.filter(({ id }) => isAddress(id)).map(toWireState)
-  await accounts.mergeChatStates({ chats: states }).catch((error) => {
-    // After a final error, such as too many chats, the change stays on this device.
-    if (!(error instanceof ServerError) || error.isRetryable) throw error
-  })
+  const code = await accounts.mergeChatStates({ chats: chats.map(toWireState) }).then(
+    () => undefined,
+    (error) => (isFinal(error) ? error.code : Promise.reject(error)),
+  )
   await store.write(async (tx) => {
     const unsynced = new Set(await getMetadata(tx, 'unsyncedChats'))
     for (const id of ids) {
-      const sent = chats.find((chat) => chat.id === id)?.state
-      if (isEmpty(newerFields(sent, (await tx.get('chats', id))?.state))) unsynced.delete(id)
+      const [sent, chat] = [chats.find((chat) => chat.id === id), await tx.get('chats', id)]
+      if (isEmpty(newerFields(sent?.state, chat?.state))) unsynced.delete(id)
+      // This reports the change of `pendingCount`.
+      if (chat) tx.put('chats', chat)
+      // After a final error, such as too many chats, the change stays on this device.
+      if (code) await addFailure(tx, { chat: id, action: 'chatSettings', code })
     }
     setMetadata(tx, 'unsyncedChats', [...unsynced])
   })
@@ -72,8 +83,7 @@ export async function sendStates({ store, accounts }: AccountSyncContext): Promi
  * Fetches the contacts, blocked users, groups and chat states if the store's copies may be
  * outdated. Returns false if they are current.
  */
-export async function fetchAccount(context: AccountSyncContext): Promise<boolean> {
-  const { store, accounts, onChanged } = context
+export async function fetchAccount({ store, accounts }: AccountSyncContext): Promise<boolean> {
   const fetchId = await store.read((tx) => getMetadata(tx, 'accountFetch'))
   if (fetchId === undefined) return false
   const [{ contacts }, blocked, { groups }, { chats }] = await Promise.all([
@@ -82,9 +92,9 @@ export async function fetchAccount(context: AccountSyncContext): Promise<boolean
     accounts.listGroups({}),
     accounts.listChatStates({}),
   ])
-  const changed = await store.write(async (tx) => {
+  await store.write(async (tx) => {
     // A notice that has arrived in the meantime may be newer than the lists.
-    if ((await getMetadata(tx, 'accountFetch')) !== fetchId) return []
+    if ((await getMetadata(tx, 'accountFetch')) !== fetchId) return
     tx.delete('metadata', 'accountFetch')
     await reconcileStates(tx, chats)
     for (const contact of contacts) await storeContact(tx, contact)
@@ -94,11 +104,66 @@ export async function fetchAccount(context: AccountSyncContext): Promise<boolean
     }
     for (const user of blocked.users) await updateProfile(tx, user, { isBlocked: true })
     await replaceGroups(tx, groups)
-    await markAmbiguousNames(tx)
-    return (await tx.scan('profiles')).map(({ id }) => id).concat(chats.map(({ chat }) => chat))
+    const me = (await getMetadata(tx, 'account'))?.user ?? ''
+    await queueFetch(tx, 'profile', me)
+    for (const { id, isContact, isBlocked } of await tx.scan('profiles'))
+      if (isContact || isBlocked) await fetchIfNew(tx, id)
   })
-  if (changed.length > 0) onChanged(changed)
   return true
+}
+
+/** Makes the next request from the queue of fetches. Returns a value for `StepRunner`. */
+export async function fetchNext(context: AccountSyncContext): Promise<boolean | number> {
+  const { store, accounts } = context
+  const fetches = await store.read((tx) => nextFetches(tx, Date.now()))
+  if (typeof fetches === 'number') return fetches - Date.now()
+  const first = fetches?.[0]
+  if (!first) return false
+  try {
+    if (first.kind === 'group') await fetchGroup(context, first)
+    else if (first.kind === 'profile') await fetchProfiles(context, fetches)
+    else {
+      const profile = await accounts.getProfile({ user: first.id })
+      await store.write(async (tx) => {
+        if (await completeFetch(tx, first)) await storeAvatar(tx, first.id, profile)
+      })
+    }
+  } catch (error) {
+    if (!(error instanceof ServerError)) throw error
+    await store.write(async (tx) => {
+      const nowMs = Date.now()
+      for (const fetch of fetches)
+        await (isFinal(error)
+          ? completeFetch(tx, fetch)
+          : deferFetch(tx, fetch, nowMs, error.retryAfterMs))
+    })
+    // The network may be down, so slow down for the other fetches too.
+    if (!isFinal(error)) throw error
+  }
+  return true
+}
+
+export async function fetchGroup(
+  { store, accounts }: AccountSyncContext,
+  fetch: Fetch,
+): Promise<void> {
+  const group = await accounts.getGroup({ group: fetch.id })
+  await store.write((tx) => storeGroup(tx, group, fetch, Date.now()))
+}
+
+async function fetchProfiles(
+  { store, accounts }: AccountSyncContext,
+  fetches: Fetch[],
+): Promise<void> {
+  const { profiles } = await accounts.getProfiles({ users: fetches.map(({ id }) => id) })
+  await store.write(async (tx) => {
+    const nowMs = Date.now()
+    for (const fetch of fetches) {
+      const profile = Object.hasOwn(profiles, fetch.id) ? profiles[fetch.id] : undefined
+      if (!profile) await deferFetch(tx, fetch, nowMs)
+      else if (await completeFetch(tx, fetch)) await storeProfile(tx, fetch.id, profile, nowMs)
+    }
+  })
 }
 
 /** Merges all of the server's states, and schedules those that it lacks for syncing. */
@@ -106,7 +171,7 @@ async function reconcileStates(tx: WriteTransaction, states: ChatState[]): Promi
   await applyStates(tx, states)
   const known = new Map(states.map((state) => [state.chat, fromWireState(state)]))
   const unsynced = (await tx.scan('chats')).filter(
-    ({ id, state }) => id !== SYSTEM_CHAT && !isEmpty(newerFields(known.get(id), state)),
+    ({ id, state }) => isAddress(id) && !isEmpty(newerFields(known.get(id), state)),
   )
   setMetadata(
     tx,
@@ -116,26 +181,16 @@ async function reconcileStates(tx: WriteTransaction, states: ChatState[]): Promi
 }
 
 /** Replaces the memberships with the server's. */
-async function replaceGroups(tx: WriteTransaction, groups: Group[]): Promise<void> {
-  for (const chat of await tx.scan('chats'))
-    if (isGroup(chat.id) && !groups.some(({ group }) => group === chat.id))
-      tx.put('chats', { ...chat, hasLeft: true })
-  for (const { group: id, name, isMessageRequest } of groups) {
-    const chat = (await tx.get('chats', id)) ?? { id, timestampMs: Date.now(), unread: 0 }
-    // An acceptance does not extend to a later invitation.
-    const isAccepted = chat.isMessageRequest === false && !chat.hasLeft
-    tx.put('chats', {
-      ...chat,
-      timestampMs: chat.timestampMs || Date.now(),
-      isMessageRequest: isMessageRequest && !isAccepted,
-      hasLeft: false,
-      isHidden: undefined,
-      emptiedAs: chat.emptiedAs && 'cleared',
-    })
-    if (name) await updateProfile(tx, id, { name })
+async function replaceGroups(tx: WriteTransaction, groups: WireGroup[]): Promise<void> {
+  const ids = new Set(groups.map(({ group }) => group))
+  const me = (await getMetadata(tx, 'account'))?.user
+  for (const chat of await tx.scan('chats')) {
+    if (!isGroup(chat.id) || ids.has(chat.id) || chat.hasLeft) continue
+    tx.put('chats', { ...chat, hasLeft: true })
+    const group = await getOrCreateGroup(tx, chat.id)
+    tx.put('groups', { ...group, members: group.members.filter(({ user }) => user !== me) })
   }
+  for (const group of groups) await storeMembership(tx, group, Date.now())
 }
 
 const isEmpty = (object: object): boolean => Object.keys(object).length === 0
-
-const isAddress = (id: string): boolean => /^(\+[1-9]\d{6,14}|[a-z][a-z0-9._-]{0,63})$/.test(id)

@@ -5,7 +5,8 @@
 
 import { type Client, ConnectError, createClient, type Interceptor } from '@connectrpc/connect'
 import { createGrpcWebTransport } from '@connectrpc/connect-web'
-import type { Account } from './core/store.js'
+import { ServerError } from './core/errors.js'
+import type { Credentials } from './core/store.js'
 import { Accounts } from './gen/roost/accounts/v1/accounts_pb.js'
 import { Code, ErrorSchema } from './gen/roost/v1/messaging_pb.js'
 import { basicCredentials } from './media_client.js'
@@ -13,28 +14,7 @@ import { basicCredentials } from './media_client.js'
 /** Client for the account API. Every method rejects with {@link ServerError}. */
 export type AccountsClient = Client<typeof Accounts>
 
-/**
- * Thrown when the server rejects a request, or with the code `UNAVAILABLE` if none of the nodes
- * responds.
- */
-export class ServerError extends Error {
-  override name = 'ServerError'
-  constructor(
-    readonly code: Code,
-    message: string,
-    /** Suggested delay before the next attempt, in milliseconds. 0 if the server gave no hint. */
-    readonly retryAfterMs: number,
-    /**
-     * Whether the same request may succeed later. This is valid even if `code` comes from a newer
-     * server and is unknown to this client.
-     */
-    readonly isRetryable = false,
-  ) {
-    super(message)
-  }
-}
-
-/** Timeout for one request to one node. */
+/** Timeout for one node's response, and for its next bytes. */
 const REQUEST_TIMEOUT_MS = 15_000
 
 const RATE_LIMIT_CODES = [Code.TOO_MANY_REQUESTS, Code.OVERLOADED]
@@ -47,10 +27,14 @@ const DELAY_MAX_MS = 15_000
 /** Maximum total time that one call spends waiting between retries. */
 const TOTAL_DELAY_MAX_MS = 60_000
 
-/** Creates a client that authenticates as the device that `getAccount` returns. */
+/**
+ * Creates a client that authenticates as the device that `getAccount` returns. `stopSignal` aborts
+ * its requests.
+ */
 export function createAccountsClient(
   nodes: string[],
-  getAccount: () => Account | undefined,
+  getAccount: () => Credentials | undefined,
+  stopSignal?: AbortSignal,
 ): AccountsClient {
   const authorize: Interceptor = (next) => (request) => {
     const account = getAccount()
@@ -62,7 +46,7 @@ export function createAccountsClient(
     createGrpcWebTransport({
       baseUrl: '/',
       interceptors: [authorize],
-      fetch: fetchWithFailover(nodes),
+      fetch: fetchWithFailover(nodes, stopSignal),
     }),
   )
   return new Proxy(client, {
@@ -106,13 +90,14 @@ export async function withRetries<T>(call: () => Promise<T>): Promise<T> {
  * Tries each node in turn, starting with the last one that responded. Calls are safe to retry; see
  * docs/reference/protocol.md.
  */
-function fetchWithFailover(nodes: string[]): typeof fetch {
+function fetchWithFailover(nodes: string[], stopSignal?: AbortSignal): typeof fetch {
   let preferredIndex = 0
   return async (path, init) => {
+    const signal = AbortSignal.any([stopSignal ?? [], init?.signal ?? []].flat())
     let lastError: unknown
     for (const node of [...nodes.slice(preferredIndex), ...nodes.slice(0, preferredIndex)]) {
       try {
-        const response = await fetchWithTimeout(`${node}${String(path)}`, init)
+        const response = await fetchWithTimeout(`${node}${String(path)}`, signal, init)
         preferredIndex = nodes.indexOf(node)
         return response
       } catch (error) {
@@ -124,25 +109,45 @@ function fetchWithFailover(nodes: string[]): typeof fetch {
 }
 
 /**
- * Fetches a complete response. The timeout covers the body too, because a node may hang in the
- * middle of a response.
+ * Fetches a complete response. It fails if the node stalls, even in the middle of the body, but not
+ * merely because the link is slow.
  */
-async function fetchWithTimeout(url: string, init?: RequestInit): Promise<Response> {
+async function fetchWithTimeout(
+  url: string,
+  signal: AbortSignal,
+  init?: RequestInit,
+): Promise<Response> {
   const timeout = new AbortController()
-  const timer = setTimeout(
-    () => timeout.abort(new Error('the request timed out')),
-    REQUEST_TIMEOUT_MS,
-  )
+  let timer: ReturnType<typeof setTimeout> | undefined
+  const restartTimer = (): void => {
+    clearTimeout(timer)
+    timer = setTimeout(() => timeout.abort(new Error('the request timed out')), REQUEST_TIMEOUT_MS)
+  }
   try {
+    restartTimer()
     const response = await fetch(url, {
       ...init,
-      signal: AbortSignal.any([timeout.signal, ...(init?.signal ? [init.signal] : [])]),
+      signal: AbortSignal.any([timeout.signal, signal]),
     })
-    return new Response(await response.arrayBuffer(), response)
+    const reader = response.body?.getReader()
+    const pieces: BlobPart[] = []
+    for (let piece = await reader?.read(); piece?.value; piece = await reader?.read()) {
+      pieces.push(piece.value)
+      restartTimer()
+    }
+    return new Response(new Blob(pieces), response)
   } finally {
     clearTimeout(timer)
   }
 }
+
+/** Whether a code means that the device was removed from its account. */
+export const isDeviceRemovedCode = (code: Code): boolean =>
+  [Code.UNAUTHENTICATED, Code.REGISTERED_ELSEWHERE, Code.DEVICE_WIPED].includes(code)
+
+/** Whether the server has rejected a request itself, so that repeating it is pointless. */
+export const isFinal = (error: unknown): boolean =>
+  error instanceof ServerError && !error.isRetryable && !isDeviceRemovedCode(error.code)
 
 function toServerError(error: unknown): unknown {
   if (!(error instanceof ConnectError)) return error

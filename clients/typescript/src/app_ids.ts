@@ -5,6 +5,7 @@
 
 import { sha256 } from '@noble/hashes/sha2.js'
 import { bytesToHex } from '@noble/hashes/utils.js'
+import { InvalidError } from './core/errors.js'
 
 const APP_USER_PREFIX = 'user.'
 const ID_LENGTH_MAX = 64
@@ -16,7 +17,7 @@ export const isAppUser = (id: string): boolean => id.startsWith(APP_USER_PREFIX)
 /**
  * Converts `user:ID` or `group:ID` to a Roost id. Any other address is returned unchanged.
  *
- * @throws RangeError if `ID` is empty or longer than 255 bytes.
+ * @throws `InvalidError` if `ID` is empty or longer than 255 bytes.
  */
 export function toRoostId(address: string): string {
   const [, kind, id = ''] = /^(user|group):(.*)$/s.exec(address) ?? []
@@ -26,7 +27,7 @@ export function toRoostId(address: string): string {
     new TextEncoder().encode(id),
   ]
   if (!id || bytes.length > APP_ID_BYTES_MAX)
-    throw new RangeError('an application id must be 1 to 255 bytes long')
+    throw new InvalidError('an application id must be 1 to 255 bytes long')
   const encoded = prefix + Array.from(bytes, escapeByte).join('')
   return encoded.length <= ID_LENGTH_MAX
     ? encoded
@@ -37,16 +38,13 @@ export function toRoostId(address: string): string {
  * Returns the Roost id of a JWT's subject. The signature is not verified; only the server does
  * that.
  *
- * @throws Error if the token is malformed or its `sub` claim is not a valid application id.
+ * @throws `InvalidError` if the token is malformed or its `sub` claim is not a valid application id.
  */
 export function userIdFromToken(token: string): string {
-  const payload = atob((token.split('.')[1] ?? '').replaceAll('-', '+').replaceAll('_', '/'))
-  const { sub } = JSON.parse(
-    new TextDecoder().decode(Uint8Array.from(payload, (byte) => byte.charCodeAt(0))),
-  ) as { sub?: unknown }
+  const sub = subjectOf(token)
   // An unsafe integer would be rounded and could identify another user.
   if (typeof sub !== 'string' && !Number.isSafeInteger(sub))
-    throw new TypeError('the `sub` claim must be a string or a safe integer')
+    throw new InvalidError('the `sub` claim must be a string or a safe integer')
   return toRoostId(`user:${String(sub)}`)
 }
 
@@ -65,6 +63,25 @@ export function toAppId(user: string): string {
     return decodeURIComponent(escaped)
   } catch {
     return user.slice(APP_USER_PREFIX.length)
+  }
+}
+
+/** Reverses `toRoostId`. An id that was too long to encode was hashed, and stays unchanged. */
+export function toAppAddress(id: string): string {
+  const [, user, group] = /^(?:user\.(.+)|group\.app\.(.+))$/.exec(id) ?? []
+  if (!user && !group) return id
+  const address = `${user ? 'user' : 'group'}:${toAppId(APP_USER_PREFIX + (user ?? group))}`
+  // An administrator can create an account whose name merely looks encoded.
+  return toRoostId(address) === id ? address : id
+}
+
+function subjectOf(token: string): unknown {
+  try {
+    const payload = atob((token.split('.')[1] ?? '').replaceAll('-', '+').replaceAll('_', '/'))
+    const bytes = Uint8Array.from(payload, (byte) => byte.charCodeAt(0))
+    return JSON.parse(new TextDecoder().decode(bytes)).sub
+  } catch {
+    throw new InvalidError('the token is malformed')
   }
 }
 

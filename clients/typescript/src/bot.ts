@@ -1,12 +1,20 @@
 /**
- * Runs a bot's message handler. A reply is stored in the same transaction that marks the message as
- * handled, so each message gets exactly one reply.
+ * The entry point for bots, `roost-sdk-js/bot`. A reply is stored in the same transaction that marks
+ * the message as handled, so each message gets exactly one reply.
  *
  * Chats are handled concurrently; messages within a chat are handled in order.
  */
 
-import { type Draft, enqueueMessage } from './core/outbox.js'
-import type { Account, Message, ReadTransaction, Store, WriteTransaction } from './core/store.js'
+import type { ClientContext } from './client/context.js'
+import { loadDraft } from './client/messages.js'
+import { Views } from './client/views.js'
+import type { Roost } from './client.js'
+import { DeviceRemovedError, StorageError } from './core/errors.js'
+import { getOrCreateChat } from './core/messages.js'
+import { enqueueMessage, type LoadedDraft } from './core/outbox.js'
+import type { ReadTransaction } from './core/store.js'
+import type { Draft, Message } from './core/types.js'
+import { markRead } from './core/unread.js'
 
 /**
  * Return value of a message handler: a draft or string to send as the reply, or nothing to skip
@@ -31,17 +39,38 @@ const HANDLER_TIMEOUT_MS = 5 * 60_000
  */
 const REPLY_ID_PREFIX = 'reply.'
 
-export interface BotOptions {
-  store: Store
-  /** Runs `fn` in a write transaction, then sends the chat's new messages. */
-  write: (
-    chat: string,
-    fn: (tx: WriteTransaction, account: Account) => Promise<void>,
-  ) => Promise<void>
-  handler: (message: Message) => BotReply | Promise<BotReply>
+/** Returns the reply to a message. */
+export type BotHandler = (message: Message) => BotReply | Promise<BotReply>
+
+/**
+ * Calls `handler` for each incoming message that has text, marks the chat as read, and sends the
+ * handler's result as the reply. It starts with the stored messages that no bot has handled. After a
+ * crash, the handler may run again for a message, but only one reply is sent.
+ *
+ * A message is skipped if the handler returns nothing or an invalid reply, throws, or takes longer
+ * than 5 minutes. Up to 64 chats are handled concurrently, each in order. Replies from other bots
+ * are not passed to the handler.
+ *
+ * @returns A function that stops the bot. Closing the client does too.
+ * @example startBot(roost, ({ text }) => `You said: ${text}`)
+ */
+export function startBot({ context }: Roost, handler: BotHandler): () => void {
+  const bot = new Bot(context, handler)
+  const unsubscribe = context.subscribe(
+    (event) => event.type === 'changed' && bot.schedule(event.chats),
+  )
+  const stop = (): void => {
+    unsubscribe()
+    bot.stop()
+  }
+  context.closed.addEventListener('abort', stop)
+  void context.store
+    .read((tx) => tx.scan('chats'))
+    .then((chats) => bot.schedule(chats.map(({ id }) => id)))
+  return stop
 }
 
-export class Bot {
+class Bot {
   /** Chats that may have unhandled messages, in scheduling order. */
   readonly #pendingChats = new Set<string>()
   readonly #activeChats = new Set<string>()
@@ -52,7 +81,10 @@ export class Bot {
   readonly #timers = new Set<ReturnType<typeof setTimeout>>()
   #isStopped = false
 
-  constructor(private readonly options: BotOptions) {}
+  constructor(
+    private readonly context: ClientContext,
+    private readonly handler: BotHandler,
+  ) {}
 
   /**
    * Schedules chats that may have new messages. Storing a reply emits a change, which schedules the
@@ -86,7 +118,7 @@ export class Bot {
   }
 
   async #handleNext(chat: string): Promise<void> {
-    const message = await this.options.store.read((tx) => nextUnhandled(tx, chat))
+    const message = await this.context.store.read((tx) => nextUnhandled(tx, chat))
     if (!message) return
     if (
       [...this.#senders.values()].filter((sender) => sender === message.author).length >=
@@ -102,20 +134,31 @@ export class Bot {
     const reply = message.id.startsWith(REPLY_ID_PREFIX)
       ? undefined
       : await this.#invokeHandler(message)
-    await this.options.write(chat, async (tx, account) => {
+    await this.#complete(message, reply).catch((error) => {
+      if (!reply || error instanceof StorageError || error instanceof DeviceRemovedError)
+        throw error
+      console.error('Roost: the reply is invalid; skipping the message', error)
+      return this.#complete(message, undefined)
+    })
+  }
+
+  /** Marks a message as handled, and stores its reply. */
+  #complete({ chat: id, localId }: Message, reply: LoadedDraft | undefined): Promise<void> {
+    return this.context.update(id, async (tx, account) => {
       // Another tab may have replied in the meantime.
-      if (((await tx.get('chats', chat))?.handledUpTo ?? 0) >= message.sortKey) return
+      if (((await tx.get('chats', id))?.handledUpTo ?? 0) >= localId) return
       if (reply)
         await enqueueMessage(
           tx,
           account,
-          chat,
+          id,
           reply,
           REPLY_ID_PREFIX + crypto.randomUUID(),
           Date.now(),
         )
-      const row = await tx.get('chats', chat)
-      if (row) tx.put('chats', { ...row, handledUpTo: message.sortKey, unread: 0 })
+      const chat = await getOrCreateChat(tx, id)
+      await markRead(tx, chat)
+      tx.put('chats', { ...chat, handledUpTo: localId })
     })
   }
 
@@ -123,7 +166,7 @@ export class Bot {
    * Calls the handler. If it throws or hangs, the message is skipped, so that a sender cannot block
    * the bot forever.
    */
-  async #invokeHandler(message: Message): Promise<Draft | undefined> {
+  async #invokeHandler(message: Message): Promise<LoadedDraft | undefined> {
     let onTimeout: (error: Error) => void
     const timeout = new Promise<never>((_, reject) => (onTimeout = reject))
     const timer = setTimeout(
@@ -132,8 +175,8 @@ export class Bot {
     )
     this.#timers.add(timer)
     try {
-      const reply = await Promise.race([this.options.handler(message), timeout])
-      return reply ? (typeof reply === 'string' ? { type: 'text', text: reply } : reply) : undefined
+      const reply = await Promise.race([this.handler(message), timeout])
+      return reply ? await loadDraft(reply) : undefined
     } catch (error) {
       console.error('Roost: the message handler failed; skipping the message', error)
       return undefined
@@ -145,9 +188,9 @@ export class Bot {
 }
 
 async function nextUnhandled(tx: ReadTransaction, chat: string): Promise<Message | undefined> {
-  for (let afterSortKey = (await tx.get('chats', chat))?.handledUpTo ?? 0; ;) {
+  for (let afterLocalId = (await tx.get('chats', chat))?.handledUpTo ?? 0; ;) {
     const page = await tx.scan('messages', {
-      first: [chat, afterSortKey + 1],
+      first: [chat, afterLocalId + 1],
       last: [chat, Infinity],
       limit: PAGE_SIZE,
     })
@@ -155,7 +198,7 @@ async function nextUnhandled(tx: ReadTransaction, chat: string): Promise<Message
       ({ isOwn, isImported, content }) => !isOwn && !isImported && 'text' in content,
     )
     const last = page.at(-1)
-    if (message || !last) return message
-    afterSortKey = last.sortKey
+    if (message || !last) return message && new Views(tx).toMessage(message)
+    afterLocalId = last.localId
   }
 }

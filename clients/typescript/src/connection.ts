@@ -7,13 +7,14 @@
  */
 
 import { toBinary } from '@bufbuild/protobuf'
+import { Views } from './client/views.js'
 import { toOutgoing, tryDecode } from './core/body.js'
+import { SYSTEM_CHAT } from './core/ids.js'
 import { applyEntries } from './core/inbox.js'
 import { applySendResponse, storeSendTimes } from './core/outbox.js'
 import { applyReceipts } from './core/receipts.js'
 import { applyWelcome, listSendable } from './core/resend_after_restore.js'
 import {
-  type Cursor,
   covers,
   type Effect,
   fromWire,
@@ -21,7 +22,8 @@ import {
   Session,
   type SessionParams,
 } from './core/session.js'
-import type { Account, Chat, Store } from './core/store.js'
+import type { ChatRow, Credentials, Store } from './core/store.js'
+import type { Cursor } from './core/types.js'
 import {
   ClientFrameSchema,
   type Entries,
@@ -35,11 +37,13 @@ import {
 import { LeadershipLostError, type TabMessage } from './tab_leader.js'
 
 const PROFILE_TOPIC = 'roost:profile'
+/** Delay before a read mark is repeated after a retryable rejection. */
+const READ_MARK_RETRY_MS = 2_000
 
 export interface ConnectionOptions {
   /** The local store. Writes fail if another tab has become the leader. */
   store: Pick<Store, 'read' | 'write'>
-  login: SessionParams & Account
+  login: SessionParams & Credentials
   /** Maximum time to wait for the server's welcome frame, including the name lookup. */
   handshakeTimeoutMs: number
   onHandshakeTimeout: () => void
@@ -68,8 +72,8 @@ export class Connection {
    * Chats whose read mark cannot be sent until the server confirms this device's acknowledgment.
    */
   readonly #pendingReadMarks = new Set<string>()
-  /** Last read mark sent, by chat. */
-  readonly #sentReadMarks = new Map<string, Cursor>()
+  /** The read mark in flight for each chat, as `describeReadMark` returns it. */
+  readonly #sentReadMarks = new Map<string, string>()
   #state: 'opening' | 'open' | 'ended' = 'opening'
   #hasFailed = false
   #writeQueue: Promise<void> = Promise.resolve()
@@ -102,7 +106,17 @@ export class Connection {
     this.#enqueue(async () => {
       this.#scheduledFlushes.delete(chat)
       await this.#sendPending(chat)
-      await this.#markRead(await this.#options.store.read((tx) => tx.get('chats', chat)))
+      this.#markRead(await this.#options.store.read((tx) => tx.get('chats', chat)))
+    })
+  }
+
+  /** Like `flushChat`, for all chats. */
+  flushAll(): void {
+    if (this.#state !== 'open') return
+    this.#enqueue(async () => {
+      await this.#sendPending()
+      for (const chat of await this.#options.store.read((tx) => tx.scan('chats')))
+        this.#markRead(chat)
     })
   }
 
@@ -163,7 +177,7 @@ export class Connection {
         for (const chat of this.#pendingReadMarks) this.flushChat(chat)
         return
       case 'read':
-        this.#enqueue(() => this.#handleReadConfirmed(effect.from, effect.upTo))
+        this.#enqueue(() => this.#handleReadResponse(effect.from || SYSTEM_CHAT, effect.isFinal))
         return
       case 'ephemeral':
         this.#handleEphemeral(effect.event)
@@ -175,36 +189,34 @@ export class Connection {
   }
 
   #handleWelcome(welcome: Welcome): void {
-    const { store, onOpened, onTransfersChanged } = this.#options
+    const { store, broadcast, onOpened, onTransfersChanged } = this.#options
     const nowMs = Date.now()
     this.#state = 'open'
     this.#acknowledgedCursor = welcome.cursor && fromWire(welcome.cursor)
     this.#enqueue(async () => {
-      // The welcome may undo an edit.
-      const rows = await store.read((tx) => tx.scan('outbox'))
       if (await store.write((tx) => applyWelcome(tx, this.#options.login.user, welcome, nowMs)))
         onTransfersChanged()
-      this.#notifyChanged(rows.filter(({ original }) => original).map(({ to }) => to))
-      await this.#sendPending()
-      for (const chat of await store.read((tx) => tx.scan('chats'))) await this.#markRead(chat)
+      broadcast({ type: 'account' })
     })
+    this.flushAll()
     onOpened(welcome)
   }
 
   #handleEphemeral({ from, device, event }: EphemeralEvent): void {
-    const { broadcast } = this.#options
+    const { broadcast, login } = this.#options
     if (event.case === 'typing')
-      broadcast({ type: 'typing', chat: from, by: from, isTyping: event.value })
+      broadcast({ type: 'typing', chat: from, user: from, isTyping: event.value })
     if (event.case === 'groupTyping')
       broadcast({
         type: 'typing',
         chat: event.value.group,
-        by: from,
+        user: from,
         isTyping: event.value.isTyping,
       })
     if (event.case === 'pubsub' && event.value.topic === PROFILE_TOPIC)
       broadcast({ type: 'profile', user: from })
-    if (event.case === 'presence')
+    const isThisDevice = from === login.user && device === login.device
+    if (event.case === 'presence' && !isThisDevice)
       broadcast({ type: 'presence', user: from, device, isOnline: event.value.online })
   }
 
@@ -229,24 +241,26 @@ export class Connection {
       applySendResponse(tx, message, response, this.#session.serverTimeMs(Date.now())),
     )
     this.#submittedIds.delete(message.id)
-    this.#notifyChanged([message.to])
     this.#options.onResponseStored()
     if (wasAwaited) this.flushChat(message.to)
   }
 
   async #handleEntries(entries: Entries): Promise<void> {
-    const { store, login, onTransfersChanged } = this.#options
-    const { cursor, chats, staleReadMarks } = await store.write((tx) =>
-      applyEntries(tx, login, entries, Date.now()),
-    )
-    for (const chat of staleReadMarks) this.#pendingReadMarks.add(chat)
+    const { store, login, broadcast, onTransfersChanged } = this.#options
+    const { cursor, readChats, messages } = await store.write(async (tx) => {
+      const { arrivals, ...applied } = await applyEntries(tx, login, entries, Date.now())
+      const views = new Views(tx)
+      const messages = await Promise.all(arrivals.map((key) => views.messageAt(key)))
+      return { ...applied, messages }
+    })
+    for (const chat of readChats) this.#pendingReadMarks.add(chat)
     this.#runEffects([this.#session.acknowledge(cursor)])
-    this.#notifyChanged(chats)
+    for (const message of messages) if (message) broadcast({ type: 'message', message })
     onTransfersChanged()
   }
 
   async #handleReceipts(frame: Receipts): Promise<void> {
-    this.#notifyChanged(await this.#options.store.write((tx) => applyReceipts(tx, frame)))
+    await this.#options.store.write((tx) => applyReceipts(tx, frame))
     const lastRevision = frame.receipts.reduce(
       // biome-ignore lint/complexity/useMathMinMax: Math.max throws on bigint
       (max, { revision }) => (revision > max ? revision : max),
@@ -257,38 +271,35 @@ export class Connection {
   }
 
   /** Sends a chat's read mark once this device has acknowledged its messages. */
-  async #markRead(chat: Chat | undefined): Promise<void> {
-    if (!chat?.lastIncoming) return
-    const { id, lastIncoming, readUpTo = 0, unread, isMessageRequest } = chat
+  #markRead(chat: ChatRow | undefined): void {
+    if (!chat) return
+    const { id, readPosition, needsReadMark } = chat
+    const acknowledged = this.#acknowledgedCursor
     this.#pendingReadMarks.delete(id)
-    // The other devices must learn of the acceptance even if the messages stay unread.
-    if (unread > 0 && chat.isAcceptancePending && this.#acknowledgedCursor)
-      this.#runEffects([this.#session.markRead(id, { ...this.#acknowledgedCursor, seq: 0 })])
-    const lastSentReadMark = this.#sentReadMarks.get(id)
-    if (
-      unread > 0 ||
-      isMessageRequest ||
-      lastIncoming.sortKey <= readUpTo ||
-      (lastSentReadMark && covers(lastSentReadMark, lastIncoming.queuePosition))
-    )
+    if (!readPosition || !needsReadMark || this.#sentReadMarks.has(id)) return
+    const { queuePosition, messageRef } = readPosition
+    if (!acknowledged || !covers(acknowledged, queuePosition)) {
+      this.#pendingReadMarks.add(id)
       return
-    if (!this.#acknowledgedCursor || !covers(this.#acknowledgedCursor, lastIncoming.queuePosition))
-      return void this.#pendingReadMarks.add(id)
-    this.#sentReadMarks.set(id, lastIncoming.queuePosition)
-    // A mark that only accepts a group has seq 0 and does not know the queue's incarnation.
-    const upTo = { ...lastIncoming.queuePosition }
-    if (upTo.seq === 0) upTo.incarnation = this.#acknowledgedCursor.incarnation
-    this.#runEffects([this.#session.markRead(id, upTo, lastIncoming.messageRef)])
+    }
+    this.#sentReadMarks.set(id, describeReadMark(chat))
+    // A mark that only accepts a group does not know the queue's incarnation.
+    const upTo = queuePosition.seq === 0 ? { ...acknowledged, seq: 0 } : queuePosition
+    const from = id === SYSTEM_CHAT ? '' : id
+    this.#runEffects([this.#session.markRead(from, upTo, messageRef, isReadPrivately(chat))])
   }
 
-  async #handleReadConfirmed(id: string, upTo: Cursor): Promise<void> {
-    await this.#options.store.write(async (tx) => {
-      const chat = await tx.get('chats', id)
-      if (!chat?.lastIncoming) return
-      const isRead = covers(upTo, chat.lastIncoming.queuePosition)
-      const readUpTo = isRead ? chat.lastIncoming.sortKey : chat.readUpTo
-      tx.put('chats', { ...chat, readUpTo, isAcceptancePending: undefined })
-    })
+  async #handleReadResponse(id: string, isFinal: boolean): Promise<void> {
+    const sent = this.#sentReadMarks.get(id)
+    if (isFinal)
+      await this.#options.store.write(async (tx) => {
+        const chat = await tx.get('chats', id)
+        if (chat && describeReadMark(chat) === sent)
+          tx.put('chats', { ...chat, needsReadMark: false })
+      })
+    this.#sentReadMarks.delete(id)
+    if (isFinal) this.flushChat(id)
+    else setTimeout(() => this.flushChat(id), READ_MARK_RETRY_MS)
   }
 
   #enqueue(task: () => Promise<void>): void {
@@ -303,11 +314,15 @@ export class Connection {
       })
     })
   }
-
-  #notifyChanged(chats: string[]): void {
-    if (chats.length > 0) this.#options.broadcast({ type: 'changed', chats: [...new Set(chats)] })
-  }
 }
+
+/** Whether only the user's other devices may learn that a chat was read. */
+const isReadPrivately = ({ id, isMessageRequest }: ChatRow): boolean =>
+  id === SYSTEM_CHAT || isMessageRequest === true
+
+/** Returns a text that changes whenever a chat's read mark does. */
+const describeReadMark = (chat: ChatRow): string =>
+  JSON.stringify([chat.readPosition, isReadPrivately(chat)])
 
 /** Returns a random nonzero 63-bit integer. */
 function randomProducerId(): bigint {

@@ -6,7 +6,7 @@
  * chats.
  */
 
-import type { Account, Store, Transfer, WriteTransaction } from './core/store.js'
+import type { Credentials, Store, Transfer, WriteTransaction } from './core/store.js'
 import {
   readPartialFile,
   recordDownloadChunk,
@@ -17,6 +17,7 @@ import {
 } from './core/transfer_state.js'
 import { Code } from './gen/roost/v1/messaging_pb.js'
 import { isPermanent, MediaClient, TransferError } from './media_client.js'
+import { sha256 } from './sha256.js'
 import type { TabMessage } from './tab_leader.js'
 
 /** Maximum number of concurrent transfers. */
@@ -26,7 +27,7 @@ const BACKOFF_MS = { first: 250, max: 30_000 }
 
 export interface FileTransfersOptions {
   store: Store
-  account: Account
+  account: Credentials
   nodes: string[]
   broadcast: (message: TabMessage) => void
   stopSignal: AbortSignal
@@ -108,14 +109,13 @@ export class FileTransfers {
         console.warn('Roost: file transfer failed and will be retried:', error)
     } finally {
       this.#activeQueues.delete(queueKey)
-      this.#options.broadcast({ type: 'changed', chats: [transfer.chat] })
       void this.schedule()
     }
   }
 
   async #execute(transfer: Transfer): Promise<void> {
     const { write, onReady } = this.#options
-    const { type, chat, sortKey } = transfer
+    const { type, chat, localId } = transfer
     if (type === 'upload' || type === 'download') {
       const completion = type === 'upload' ? this.#upload(transfer) : this.#download(transfer)
       await completion.catch((error) => {
@@ -130,17 +130,17 @@ export class FileTransfers {
       },
     )
     await write(async (tx) => {
-      const current = await tx.get('transfers', [chat, sortKey])
+      const current = await tx.get('transfers', [chat, localId])
       if (current?.type === type && current.id === transfer.id)
-        tx.delete('transfers', [chat, sortKey])
+        tx.delete('transfers', [chat, localId])
     })
   }
 
   async #upload(transfer: Transfer): Promise<void> {
     const { store, write } = this.#options
-    const file = await store.read((tx) => tx.get('files', [transfer.chat, transfer.sortKey]))
+    const file = await store.read((tx) => tx.get('files', [transfer.chat, transfer.localId]))
     if (!file) return write((tx) => recordTransferFailed(tx, transfer, Code.INVALID))
-    const message = await store.read((tx) => tx.get('messages', [transfer.chat, transfer.sortKey]))
+    const message = await store.read((tx) => tx.get('messages', [transfer.chat, transfer.localId]))
     const content = new Blob([file.bytes as BlobPart], {
       type: message?.content.type === 'file' ? message.content.file.mimeType : '',
     })
@@ -166,7 +166,7 @@ export class FileTransfers {
 
   async #download(transfer: Transfer): Promise<void> {
     const { store, write } = this.#options
-    const message = await store.read((tx) => tx.get('messages', [transfer.chat, transfer.sortKey]))
+    const message = await store.read((tx) => tx.get('messages', [transfer.chat, transfer.localId]))
     if (message?.content.type !== 'file') return
     const { sizeBytes, digest } = message.content.file
     const chunks = await store.read((tx) => readPartialFile(tx, transfer))
@@ -190,25 +190,21 @@ export class FileTransfers {
   }
 
   /** Whether the transfer is still pending and `stopSignal` has not been aborted. */
-  async #isStillNeeded({ chat, sortKey, type }: Transfer): Promise<boolean> {
-    const current = await this.#options.store.read((tx) => tx.get('transfers', [chat, sortKey]))
+  async #isStillNeeded({ chat, localId, type }: Transfer): Promise<boolean> {
+    const current = await this.#options.store.read((tx) => tx.get('transfers', [chat, localId]))
     return current?.type === type && !this.#options.stopSignal.aborted
   }
 
-  #reportProgress({ chat, sortKey }: Transfer, fraction: number): void {
-    this.#options.broadcast({ type: 'progress', chat, sortKey, fraction })
+  #reportProgress({ chat, localId }: Transfer, fraction: number): void {
+    this.#options.broadcast({ type: 'progress', chat, localId, fraction })
   }
 }
 
-const toQueueKey = ({ type, chat, sortKey }: Transfer): string =>
-  type === 'upload' ? chat : `${chat} ${sortKey}`
+const toQueueKey = ({ type, chat, localId }: Transfer): string =>
+  type === 'upload' ? chat : `${chat} ${localId}`
 
 const toHex = (bytes: Uint8Array): string =>
   [...bytes].map((byte) => byte.toString(16).padStart(2, '0')).join('')
-
-async function sha256(bytes: Uint8Array): Promise<Uint8Array> {
-  return new Uint8Array(await crypto.subtle.digest('SHA-256', bytes as BufferSource))
-}
 
 const bytesEqual = (a: Uint8Array, b: Uint8Array): boolean =>
   a.length === b.length && a.every((byte, index) => byte === b[index])

@@ -1,42 +1,19 @@
 /** Browser entry point of the Roost SDK. */
 
 import { Roost, type RoostOptions } from './client.js'
+import { StorageError } from './core/errors.js'
 import { getMetadata, type Store, setMetadata } from './core/store.js'
 import { openIndexedDb } from './indexeddb.js'
 import { tabLeaderElection } from './tab_leader.js'
 
 export * from './client.js'
-export { getText, isImage, mediaKind } from './core/body.js'
-export { InvalidContentError, isEmoji, WAVEFORM_LENGTH_MAX } from './core/content.js'
 export { imageName } from './core/image_headers.js'
-export { DeviceRemovedError, type Draft, NotSentYetError } from './core/outbox.js'
-export {
-  type Account,
-  type AccountChange,
-  type CachedProfile,
-  type Chat,
-  type Content,
-  type DeliveryStatus,
-  type FileInfo,
-  isAppGroup,
-  isGroup,
-  isServiceAccount,
-  isStoreFull,
-  type Message,
-  needsConsent,
-  type Removal,
-  SYSTEM_CHAT,
-} from './core/store.js'
-/** Protocol enums, documented in `proto/api/roost`. */
-export { PushService } from './gen/roost/accounts/v1/accounts_pb.js'
-export { Code, GroupRole, Subscription } from './gen/roost/v1/messaging_pb.js'
 export {
   makeAvatar,
   mayContainLocation,
   type PreparedImage,
   prepareImage,
 } from './image_encoding.js'
-export type { ConnectionState } from './tab_leader.js'
 
 /**
  * Opens the client in a page or service worker. All tabs of a browser share one device, and one of
@@ -45,7 +22,7 @@ export type { ConnectionState } from './tab_leader.js'
  * `name` selects the IndexedDB database (default `roost`). Unless `nodes` is given, the cluster is
  * discovered through `seedNode` (default: the page's origin).
  *
- * @throws Error if IndexedDB is unavailable.
+ * @throws `StorageError` if IndexedDB is unavailable.
  * @example
  * const roost = await open({ name: 'my-chat' })
  */
@@ -53,9 +30,9 @@ export async function open(
   options: Partial<RoostOptions> & { name?: string; seedNode?: string } = {},
 ): Promise<Roost> {
   const name = options.name ?? 'roost'
-  const store = options.store ?? (await openIndexedDb(name))
+  const store = options.store ?? (await openIndexedDb(name).catch(failToOpen))
   const seedNode = (options.seedNode ?? location.origin).replace(/\/$/, '')
-  const nodes = options.nodes ?? (await discoverNodes(store, seedNode))
+  const nodes = options.nodes ?? (await discoverNodes(store, seedNode).catch(failToOpen))
   const isBackground = typeof document === 'undefined'
   const roost = await Roost.open({
     leaderElection: (onMessage) => tabLeaderElection(name, onMessage),
@@ -67,6 +44,10 @@ export async function open(
   addEventListener('online', () => roost.reconnect())
   if (!isBackground) document.addEventListener('visibilitychange', () => roost.reconnect())
   return roost
+}
+
+function failToOpen(cause: unknown): never {
+  throw new StorageError('cannot open IndexedDB', cause)
 }
 
 /**

@@ -2,8 +2,10 @@
 
 import { type IDBPDatabase, type IDBPTransaction, openDB } from 'idb'
 import {
+  INDEXES,
   type Key,
   type KeyRange,
+  type MetadataRow,
   PRIMARY_KEYS,
   type Store,
   type Table,
@@ -19,11 +21,15 @@ export async function openIndexedDb(name = 'roost'): Promise<Store> {
 }
 
 async function connect(name: string): Promise<IDBPDatabase> {
-  const database = await openDB(name, 5, {
-    upgrade(database) {
+  const database = await openDB(name, 6, {
+    upgrade(database, _from, _to, transaction) {
       for (const table of TABLES.filter((table) => !database.objectStoreNames.contains(table))) {
         const key = PRIMARY_KEYS[table]
         database.createObjectStore(table, { keyPath: typeof key === 'string' ? key : [...key] })
+      }
+      for (const [index, { table, fields }] of Object.entries(INDEXES)) {
+        const objectStore = transaction.objectStore(table)
+        if (!objectStore.indexNames.contains(index)) objectStore.createIndex(index, [...fields])
       }
     },
     // Another tab needs to upgrade the schema.
@@ -68,9 +74,10 @@ class IndexedDbStore implements Store {
     })
   }
 
-  async clear(): Promise<void> {
+  async clear(metadata: MetadataRow[] = []): Promise<void> {
     await this.write(async (tx) => {
       for (const table of TABLES) (tx as IndexedDbTransaction).clear(table)
+      for (const row of metadata) tx.put('metadata', row)
     })
   }
 
@@ -150,24 +157,19 @@ class IndexedDbTransaction implements WriteTransaction {
   }
 
   async scan<T extends Table>(table: T, range: KeyRange = {}): Promise<Tables[T][]> {
-    const { first, last, reverse, limit } = range
-    const keys =
-      first !== undefined && last !== undefined
-        ? IDBKeyRange.bound(first, last)
-        : first !== undefined
-          ? IDBKeyRange.lowerBound(first)
-          : last !== undefined
-            ? IDBKeyRange.upperBound(last)
-            : null
-    const objectStore = this.transaction.objectStore(table)
-    if (!reverse) return objectStore.getAll(keys, limit)
+    const { reverse, limit = Infinity } = range
+    const [source, keys] = [this.#source(table, range), toKeyRange(range)]
+    // To `getAll`, a count of 0 means no limit.
+    if (limit <= 0) return []
+    if (!reverse) return source.getAll(keys, limit < 2 ** 32 ? limit : undefined)
     const rows: Tables[T][] = []
-    let cursor = await objectStore.openCursor(keys, 'prev')
-    while (cursor && rows.length < (limit ?? Infinity)) {
-      rows.push(cursor.value)
-      cursor = await cursor.continue()
-    }
+    let cursor = await source.openCursor(keys, 'prev')
+    while (cursor && rows.push(cursor.value) < limit) cursor = await cursor.continue()
     return rows
+  }
+
+  async count(table: Table, range: KeyRange): Promise<number> {
+    return this.#source(table, range).count(toKeyRange(range))
   }
 
   put<T extends Table>(table: T, row: Tables[T]): void {
@@ -182,11 +184,21 @@ class IndexedDbTransaction implements WriteTransaction {
     this.#mutate(table, (objectStore) => objectStore.clear())
   }
 
+  #source(table: Table, { index }: KeyRange) {
+    const objectStore = this.transaction.objectStore(table)
+    return index ? objectStore.index(index) : objectStore
+  }
+
   #mutate(table: Table, change: (objectStore: WritableObjectStore) => Promise<unknown>): void {
     this.pendingWrites.push(
       change(this.transaction.objectStore(table) as unknown as WritableObjectStore),
     )
   }
+}
+
+function toKeyRange({ first, last }: KeyRange): IDBKeyRange | null {
+  if (first === undefined) return last === undefined ? null : IDBKeyRange.upperBound(last)
+  return last === undefined ? IDBKeyRange.lowerBound(first) : IDBKeyRange.bound(first, last)
 }
 
 interface WritableObjectStore {

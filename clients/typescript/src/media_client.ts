@@ -6,7 +6,7 @@
  * keeps the link's queue short enough for the session's pings.
  */
 
-import type { Account, Transfer } from './core/store.js'
+import type { Credentials, Transfer } from './core/store.js'
 import { Code } from './gen/roost/v1/messaging_pb.js'
 
 const CHUNK_DURATION_MS = 2_000
@@ -42,7 +42,7 @@ export class MediaClient {
   #partial?: { id?: string; content: Blob }
 
   constructor(
-    private readonly account: Account,
+    private readonly account: Credentials,
     nodes: string[],
     private readonly stopSignal: AbortSignal,
     private readonly onProgress?: () => void,
@@ -193,14 +193,18 @@ export class MediaClient {
  * removed device may sign in again, and a suspension may be lifted.
  */
 export function isPermanent(error: unknown, type: Transfer['type']): error is TransferError {
-  if (!(error instanceof TransferError) || error.code === Code.UNAUTHENTICATED) return false
+  if (
+    !(error instanceof TransferError) ||
+    [Code.UNAUTHENTICATED, Code.DEVICE_WIPED].includes(error.code)
+  )
+    return false
   if (type === 'download')
     return [Code.NOT_FOUND, Code.INVALID, Code.TOO_LARGE].includes(error.code)
   return error.code < FIRST_RETRYABLE_CODE && !(type === 'upload' && error.code === Code.NOT_FOUND)
 }
 
 /** Returns the credentials for an HTTP `Authorization: Basic` header. */
-export function basicCredentials({ user, device, key }: Account): string {
+export function basicCredentials({ user, device, key }: Credentials): string {
   return btoa(`${user}/${device}:${btoa(String.fromCharCode(...key))}`)
 }
 

@@ -5,18 +5,13 @@ import { openSqlite } from './sqlite.js'
 import { singleProcessElection } from './tab_leader.js'
 
 export * from './client.js'
-export { getText } from './core/body.js'
-export { InvalidContentError } from './core/content.js'
-export { DeviceRemovedError, NotSentYetError } from './core/outbox.js'
-export { isGroup, isServiceAccount, type Message, SYSTEM_CHAT } from './core/store.js'
-export { Code } from './gen/roost/v1/messaging_pb.js'
 export { openSqlite }
 
 /**
  * Opens the client whose data is in the SQLite file at `path`.
  *
  * @param nodes Base URLs of the cluster's nodes.
- * @throws Error if another process has the file open, or if the file is not a Roost database.
+ * @throws `StorageError` if another process has the file open, or if the file is not a Roost database.
  * @example const roost = await open('bot.db', ['http://127.0.0.1:7701'])
  */
 export async function open(

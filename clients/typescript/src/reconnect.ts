@@ -4,19 +4,21 @@
  */
 
 import { create } from '@bufbuild/protobuf'
-import { clearStep, fetchAccount, sendStates } from './account_sync.js'
-import { createAccountsClient } from './accounts.js'
+import { clearStep, fetchAccount, fetchNext, sendStates } from './account_sync.js'
+import { createAccountsClient, isDeviceRemovedCode } from './accounts.js'
 import { Connection } from './connection.js'
+import { StorageError } from './core/errors.js'
 import { hasHistoryWork } from './core/history_state.js'
 import {
-  type Account,
+  type Credentials,
   getMetadata,
-  isStoreFull,
+  observePuts,
   type ReadTransaction,
   type Store,
   setMetadata,
   type WriteTransaction,
 } from './core/store.js'
+import type { ConnectionState } from './core/types.js'
 import { FileTransfers } from './file_transfers.js'
 import {
   Code,
@@ -27,7 +29,7 @@ import {
 } from './gen/roost/v1/messaging_pb.js'
 import { MediaClient } from './media_client.js'
 import { StepRunner } from './step_runner.js'
-import { type ConnectionState, LeadershipLostError, type TabMessage } from './tab_leader.js'
+import { LeadershipLostError, type TabMessage } from './tab_leader.js'
 
 /** Initial and maximum backoff between connection attempts. */
 const BACKOFF_MS = { first: 500, max: 30_000 }
@@ -62,13 +64,9 @@ async function isReachable(node: string, timeoutMs: number): Promise<boolean> {
   )
 }
 
-/** Whether a goodbye code means that the device was removed from its account. */
-export const isDeviceRemovedCode = (code: Code): boolean =>
-  code === Code.UNAUTHENTICATED || code === Code.REGISTERED_ELSEWHERE
-
 export interface ReconnectorOptions {
   store: Store
-  account: Account
+  account: Credentials
   /** Base URLs of the cluster's nodes. */
   nodes: string[]
   /** Delivers a message to this tab and all others. */
@@ -76,6 +74,8 @@ export interface ReconnectorOptions {
   /** Aborted when another tab becomes the leader or the account changes. */
   stopSignal: AbortSignal
   connect: (url: string) => WebSocket
+  /** Deletes all local data, because another device has asked for that. */
+  wipe: () => Promise<void>
   isBackground?: boolean
 }
 
@@ -84,6 +84,7 @@ export class Reconnector {
   readonly #transfers: FileTransfers
   readonly #history: StepRunner
   readonly #accountSync: StepRunner
+  readonly #fetches: StepRunner
   readonly #clearing: StepRunner
   /** The store, with writes that fail once another tab is the leader. */
   readonly #fencedStore: Pick<Store, 'read' | 'write'> = {
@@ -100,7 +101,7 @@ export class Reconnector {
   #connection?: Connection
   #state: ConnectionState = { type: 'connecting' }
   /** Set if the last write failed. */
-  #storeError?: 'full' | 'storeFailed'
+  #storeError?: { isFull: boolean }
   /** Epoch of this client's first session. The server uses it to determine the newer client. */
   #epoch?: Epoch
   #failures = 0
@@ -130,19 +131,23 @@ export class Reconnector {
       (await import('./history/index.js')).step(historyContext, media)
     this.#history = new StepRunner('a history transfer', historyStep, stopSignal)
     const stallCheck = setInterval(() => this.scheduleHistory(), STALL_CHECK_INTERVAL_MS)
-    const context = {
-      store,
-      accounts: createAccountsClient(nodes, () => account),
-      onChanged: (chats: string[]) => {
-        broadcast({ type: 'changed', chats })
-        void this.#transfers.schedule()
-        this.#clearing.schedule()
-      },
+    const context = { store, accounts: createAccountsClient(nodes, () => account, stopSignal) }
+    const syncStep = async (): Promise<boolean> => {
+      if (this.#state.type !== 'online') return false
+      if (!(await fetchAccount(context))) return sendStates(context)
+      this.#connection?.flushAll()
+      this.#scheduleSync()
+      return true
     }
-    const syncStep = async (): Promise<boolean> =>
-      this.#state.type === 'online' && ((await fetchAccount(context)) || sendStates(context))
+    const clearingStep = async (): Promise<boolean> => {
+      if (!(await clearStep(context))) return false
+      void this.#transfers.schedule()
+      return true
+    }
+    const fetchStep = async () => this.#state.type === 'online' && fetchNext(context)
     this.#accountSync = new StepRunner('syncing the account', syncStep, stopSignal)
-    this.#clearing = new StepRunner('clearing a chat', () => clearStep(context), stopSignal)
+    this.#fetches = new StepRunner('fetching a group or profile', fetchStep, stopSignal)
+    this.#clearing = new StepRunner('clearing a chat', clearingStep, stopSignal)
     stopSignal.addEventListener('abort', () => {
       clearInterval(stallCheck)
       this.#connection?.close()
@@ -174,9 +179,10 @@ export class Reconnector {
     return false
   }
 
-  /** Sends a chat's pending messages, files, read mark and state. */
-  flushChat(chat: string): void {
+  /** Sends a chat's pending messages, files, read mark and state, and makes the queued fetches. */
+  flushChat(chat?: string): void {
     this.#scheduleSync()
+    if (chat === undefined) return
     if (this.#hasClaimedLeadership) void this.#transfers.schedule()
     this.#connection?.flushChat(chat)
     this.#endBackoff?.()
@@ -200,7 +206,10 @@ export class Reconnector {
     if (this.#options.stopSignal.aborted) return
     this.#options.broadcast({
       type: 'connection',
-      state: this.#storeError && state.type !== 'ended' ? { type: this.#storeError } : state,
+      state:
+        this.#storeError && state.type !== 'ended'
+          ? { type: 'storeFailed', ...this.#storeError }
+          : state,
     })
   }
 
@@ -272,6 +281,7 @@ export class Reconnector {
     if (!this.#hasClaimedLeadership) return
     this.#clearing.schedule()
     this.#accountSync.schedule()
+    this.#fetches.schedule()
   }
 
   #handleOpened({ epoch }: Welcome): void {
@@ -280,6 +290,7 @@ export class Reconnector {
     this.broadcastState({ type: 'online' })
     if (this.#isPresent) this.sendPresence(true)
     this.#accountSync.schedule(true)
+    this.#fetches.schedule(true)
   }
 
   /** Returns true if the server has permanently rejected the device. */
@@ -289,6 +300,8 @@ export class Reconnector {
     if (code === Code.DISPLACED && this.#options.isBackground) return false
     if (code === Code.BAD_CURSOR) await this.#write(async (tx) => tx.delete('metadata', 'cursor'))
     if (code === Code.BAD_CURSOR) return false
+    // If this fails, the next attempt gets the same code.
+    if (code === Code.DEVICE_WIPED) return this.#options.wipe().then(() => true)
     // Failing to store this flag is harmless: a new tab would just let the user queue messages
     // until it connects and is rejected too.
     if (isDeviceRemovedCode(code))
@@ -343,29 +356,20 @@ export class Reconnector {
   async #monitoredWrite<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result> {
     const { store, stopSignal } = this.#options
     let hasPut = false
-    const trackPuts = (tx: WriteTransaction): WriteTransaction => ({
-      get: (table, key) => tx.get(table, key),
-      scan: (table, range) => tx.scan(table, range),
-      delete: (table, key) => tx.delete(table, key),
-      put: (table, row) => {
-        hasPut = true
-        tx.put(table, row)
-      },
-    })
     try {
-      const result = await store.write((tx) => fn(trackPuts(tx)))
+      const result = await store.write((tx) => fn(observePuts(tx, () => (hasPut = true))))
       if (hasPut) this.#setStoreError(undefined)
       return result
     } catch (error) {
       if (error instanceof LeadershipLostError || stopSignal.aborted)
         throw new LeadershipLostError()
-      this.#setStoreError(isStoreFull(error) ? 'full' : 'storeFailed')
+      this.#setStoreError({ isFull: error instanceof StorageError && error.isFull })
       throw error
     }
   }
 
-  #setStoreError(error: 'full' | 'storeFailed' | undefined): void {
-    if (this.#storeError === error) return
+  #setStoreError(error: { isFull: boolean } | undefined): void {
+    if (this.#storeError?.isFull === error?.isFull) return
     this.#storeError = error
     this.broadcastState()
   }

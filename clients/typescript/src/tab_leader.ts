@@ -8,24 +8,23 @@
  * token in the store.
  */
 
+import type { RoostEvent } from './core/types.js'
+
 /** A message between the tabs of one browser. */
 export type TabMessage =
-  /** These chats changed in the store. */
-  | { type: 'changed'; chats: string[] }
-  /** This chat may have messages or a read mark to send. */
-  | { type: 'flush'; chat: string }
-  /** A history transfer changed. */
-  | { type: 'history' }
-  /** A tab signed in or out. */
+  | Extract<
+      RoostEvent,
+      { type: 'changed' | 'message' | 'failed' | 'history' | 'typing' | 'progress' | 'connection' }
+    >
+  /** This chat may have messages or a read mark to send. Without one, there may be fetches. */
+  | { type: 'flush'; chat?: string }
+  /** A tab signed in or out, or the account's details have changed. */
   | { type: 'account' }
   /** A new tab requests the connection state from the leader. */
   | { type: 'opened' }
-  | { type: 'typing'; chat: string; by: string; isTyping: boolean }
-  /** Upload or download progress, from 0 to 1. */
-  | { type: 'progress'; chat: string; sortKey: number; fraction: number }
   /** Asks the leader to send a typing notification. */
   | { type: 'send-typing'; chat: string; isTyping: boolean }
-  /** Presence of one of another user's devices, as far as this user is allowed to see it. */
+  /** Presence of one of a user's devices, as far as this user is allowed to see it. */
   | { type: 'presence'; user: string; device: number; isOnline: boolean }
   /**
    * Asks the leader to send this user's presence. Without `to`, it goes to all subscribed contacts.
@@ -33,22 +32,8 @@ export type TabMessage =
   | { type: 'send-presence'; isOnline: boolean; to?: string }
   /** A contact changed their name or avatar. */
   | { type: 'profile'; user: string }
-  | { type: 'connection'; state: ConnectionState }
   | { type: 'ping' }
   | { type: 'pong' }
-
-/** State of the connection to the cluster. */
-export type ConnectionState =
-  | { type: 'offline' }
-  /** The first connection attempt. During later attempts the state is `offline`. */
-  | { type: 'connecting' }
-  | { type: 'online' }
-  /** The server permanently rejected the device. `code` is a protocol `Code`. */
-  | { type: 'ended'; code: number }
-  /** Storage is full, so messages cannot be received. */
-  | { type: 'full' }
-  /** The store is failing for another reason, so messages cannot be received. */
-  | { type: 'storeFailed' }
 
 /** Decides which tab holds the connection, and passes messages between tabs. */
 export interface LeaderElection {

@@ -1,6 +1,7 @@
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
-import { ServerError, withRetries } from '../src/accounts.js'
+import { withRetries } from '../src/accounts.js'
+import { ServerError } from '../src/core/errors.js'
 import { Code } from '../src/gen/roost/v1/messaging_pb.js'
 
 /**

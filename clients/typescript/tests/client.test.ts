@@ -4,8 +4,9 @@
  */
 
 import assert from 'node:assert/strict'
-import { test as nodeTest, type TestContext } from 'node:test'
+import type { TestContext } from 'node:test'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
+import { startBot } from '../src/bot.js'
 import {
   type Roost,
   type RoostOptions,
@@ -14,12 +15,11 @@ import {
   userIdFromToken,
 } from '../src/client.js'
 import { getText } from '../src/core/body.js'
+import { NotSignedInError } from '../src/core/errors.js'
 import { PRIMARY_KEYS, type Store, setMetadata, type Table } from '../src/core/store.js'
 import {
   ContactListSchema,
   FindContactsRequestSchema,
-  GetProfilesRequestSchema,
-  ProfilesSchema,
   TokenLoginRequestSchema,
   TokenLoginResponseSchema,
 } from '../src/gen/roost/accounts/v1/accounts_pb.js'
@@ -30,57 +30,18 @@ import {
   BOB,
   cursor,
   entry,
-  MockServer,
   type MockSocket,
   messageRef,
+  mockRpc,
   signedUpStore,
+  test,
   until,
 } from './mock_server.js'
-
-/** Defines a test in which errors logged by the SDK are counted instead of printed. */
-function test(
-  name: string,
-  fn: (test: TestContext, server: MockServer, errors: () => number) => Promise<void>,
-): void {
-  void nodeTest(name, { timeout: 30_000 }, (test) => {
-    const { mock } = test.mock.method(console, 'error', () => {})
-    return fn(test, new MockServer(), () => mock.callCount())
-  })
-}
 
 const push = (socket: MockSocket, ...seqs: bigint[]) =>
   socket.emit({ case: 'entries', value: { incarnation: 1n, entries: seqs.map(entry) } })
 const texts = async (roost: Roost) =>
   (await roost.getMessages(BOB, 100)).map(({ content }) => getText(content))
-
-/** Mocks `fetch`, with `respond` providing the response body of each RPC. */
-function mockRpc(
-  test: TestContext,
-  respond: (
-    url: string,
-    request: Uint8Array,
-    signal: AbortSignal,
-  ) => Uint8Array | Promise<Uint8Array>,
-): void {
-  const grpcFrame = (flag: number, bytes: Uint8Array) => {
-    const header = Buffer.from([flag, 0, 0, 0, 0])
-    header.writeUInt32BE(bytes.length, 1)
-    return Buffer.concat([header, bytes])
-  }
-  test.mock.method(
-    globalThis,
-    'fetch',
-    async (url: string, { body, signal }: { body: Uint8Array; signal: AbortSignal }) => {
-      const frames = [
-        grpcFrame(0, await respond(url, body.subarray(5), signal)),
-        grpcFrame(0x80, Buffer.from('grpc-status: 0\r\n')),
-      ]
-      return new Response(Buffer.concat(frames), {
-        headers: { 'content-type': 'application/grpc-web+proto' },
-      })
-    },
-  )
-}
 
 /** Simulates the tabs of one browser. The first tab is the leader. */
 function mockTabs(): RoostOptions['leaderElection'] {
@@ -126,7 +87,7 @@ test('a failed write stops the cursor and is reported until a write succeeds', a
   const roost = await server.open(test, {
     read: (fn) => store.read(fn),
     write,
-    clear: () => store.clear(),
+    clear: (metadata) => store.clear(metadata),
     close: () => store.close(),
   })
   const first = await server.welcome()
@@ -138,7 +99,7 @@ test('a failed write stops the cursor and is reported until a write succeeds', a
   const second = await server.welcome()
   assert.deepEqual(
     [second.hello?.attach?.cursor?.seq, first.received.items, roost.connection.type, errors()],
-    [1n, [], 'full', 1],
+    [1n, [], 'storeFailed', 1],
   )
   push(second, 2n, 3n)
   await until(roost, () => roost.connection.type === 'online')
@@ -184,8 +145,8 @@ test('sign-in, connection state and sign-out propagate to all tabs', async (test
   await assert.rejects(third.linkDevice('carol', 'code', 'browser'), /sign out first/)
   await third.signOut()
   for (const roost of [first, second])
-    await until(roost, () => !roost.account && roost.connection.type === 'offline')
-  await assert.rejects(second.send(BOB, 'hello'), /no account/)
+    await until(roost, () => !roost.account && roost.connection.type === 'signedOut')
+  await assert.rejects(second.send(BOB, 'hello'), NotSignedInError)
   await third.linkDevice('carol', 'code', 'browser')
   assert.equal((await server.welcome()).hello?.user, 'carol')
 })
@@ -207,7 +168,7 @@ test('a read mark is sent only after the acknowledgement is committed', async (t
 test('handlers survive an exception, and two of them send only one reply', async (test, server, errors) => {
   const roost = await server.open(test, await signedUpStore())
   for (let bot = 0; bot < 2; bot++) {
-    roost.onMessage(({ content }) =>
+    startBot(roost, ({ content }) =>
       getText(content) === '1' ? assert.fail() : `re ${getText(content)}`,
     )
   }
@@ -215,30 +176,6 @@ test('handlers survive an exception, and two of them send only one reply', async
   await until(roost, async () => (await texts(roost)).includes('re 3'))
   assert.deepEqual(await texts(roost), ['1', '2', '3', 're 2', 're 3'])
   assert.ok(errors() > 0)
-})
-
-test('profiles are fetched in batches of 100, and missing ones are retried', async (test, server) => {
-  const requests: number[] = []
-  mockRpc(test, (_, request) => {
-    const { users } = fromBinary(GetProfilesRequestSchema, request)
-    const returnedUsers = users.slice(requests.push(users.length) === 1 ? 10 : 0)
-    return toBinary(
-      ProfilesSchema,
-      create(ProfilesSchema, {
-        profiles: Object.fromEntries(returnedUsers.map((user) => [user, { name: user }])),
-      }),
-    )
-  })
-  const store = await signedUpStore()
-  await store.write(async (tx) => {
-    for (let index = 0; index < 120; index++)
-      tx.put('chats', { id: `user${index}`, timestampMs: 0, unread: 0 })
-  })
-  const roost = await server.open(test, store)
-  await roost.getChats()
-  await server.welcome()
-  await until(roost, async () => (await store.read((tx) => tx.scan('profiles'))).length === 121)
-  assert.deepEqual(requests, [100, 30])
 })
 
 test('presence subscriptions are refetched after a restore', async (test, server) => {
@@ -404,7 +341,7 @@ test('logging in after device removal keeps the chats and does not resend', asyn
   push(first, 1n)
   await first.received.next()
   first.emit({ case: 'goodbye', value: { error: { code: Code.UNAUTHENTICATED } } })
-  await until(roost, () => roost.isRemoved)
+  await until(roost, () => roost.account?.isRemoved)
   await assert.rejects(roost.send(BOB, 'unsent'), { name: 'DeviceRemovedError' })
   assert.equal((await roost.signInWithToken(tokenFor('ann'), 'page')).device, 2)
   assert.notEqual(requests[0]?.name, requests[1]?.name)
@@ -414,7 +351,7 @@ test('logging in after device removal keeps the chats and does not resend', asyn
   assert.equal((await second.received.next()).case, 'ack')
   assert.deepEqual(
     (await roost.getMessages(BOB, 9)).map(({ status }) => status?.type),
-    ['unknown', undefined, undefined],
+    [undefined, 'unknown', undefined],
   )
 })
 
@@ -425,17 +362,11 @@ test('a replaced device can be relinked only to the same user', async (test, ser
   push(socket, 1n)
   await socket.received.next()
   socket.emit({ case: 'goodbye', value: { error: { code: Code.REGISTERED_ELSEWHERE } } })
-  await until(roost, () => roost.isRemoved)
+  await until(roost, () => roost.account?.isRemoved)
   await assert.rejects(roost.linkDevice('carol', 'code', 'browser'), /another user/)
   await roost.linkDevice('ann', 'code', 'browser')
   await server.welcome()
-  assert.deepEqual([await texts(roost), roost.isRemoved], [['1'], false])
-})
-
-test('signing out works while offline', async (test, server) => {
-  test.mock.method(globalThis, 'fetch', () => Promise.reject(new TypeError('offline')))
-  const roost = await server.open(test, await signedUpStore())
-  assert.deepEqual([await roost.signOut(), roost.account], [false, undefined])
+  assert.deepEqual([await texts(roost), roost.account?.isRemoved], [['1'], false])
 })
 
 test('a store error other than a full disk is reported as storeFailed', async (test, server) => {
@@ -444,7 +375,7 @@ test('a store error other than a full disk is reported as storeFailed', async (t
   const roost = await server.open(test, {
     read: (fn) => store.read(fn),
     write,
-    clear: () => store.clear(),
+    clear: (metadata) => store.clear(metadata),
     close: () => store.close(),
   })
   await until(roost, () => roost.connection.type === 'storeFailed')
@@ -510,7 +441,7 @@ test('one sender with many groups cannot starve a bot', async (test, server) => 
   let release = (): void => {}
   const released = new Promise<void>((resolve) => (release = resolve))
   const handledAuthors: string[] = []
-  roost.onMessage(({ author }) => {
+  startBot(roost, ({ author }) => {
     handledAuthors.push(author)
     return author === BOB ? release() : released
   })
@@ -530,7 +461,7 @@ test('one sender with many groups cannot starve a bot', async (test, server) => 
 
 test('a bot skips bot replies, and a hung chat does not block other chats', async (test, server) => {
   const roost = await server.open(test, await signedUpStore())
-  roost.onMessage(({ chat, content }) =>
+  startBot(roost, ({ chat, content }) =>
     chat === 'carol' ? new Promise(() => {}) : `re ${getText(content)}`,
   )
   const entries = [{ from: 'carol' }, { id: 'reply.1' }, {}].map((fields, index) => {
@@ -581,13 +512,13 @@ test('a large address book is looked up in batches', async (test, server) => {
   assert.deepEqual(requests, [1_000, 500])
 })
 
-test('sending keeps the draft unless the caller clears it', async (test, server) => {
+test('sending clears only an identical draft', async (test, server) => {
   const roost = await server.open(test, await signedUpStore())
   await roost.updateChat(BOB, { draft: 'half a sentence' })
   await roost.send(BOB, 'forwarded')
   assert.equal((await roost.getChat(BOB)).draft, 'half a sentence')
-  await roost.send(BOB, 'half a sentence', { clearDraft: true })
-  assert.equal((await roost.getChat(BOB)).draft, undefined)
+  await roost.send(BOB, 'half a sentence')
+  assert.equal((await roost.getChat(BOB)).draft, '')
 })
 
 test('a handshake that timed out gets more time on the next attempt', async (test, server) => {

@@ -8,7 +8,7 @@ import { type TestContext, test } from 'node:test'
 import suite from '../../../proto/conformance.json' with { type: 'json' }
 import type { Roost } from '../src/client.js'
 import { getText } from '../src/core/body.js'
-import { type Store, SYSTEM_CHAT } from '../src/core/store.js'
+import { SYSTEM_CHAT } from '../src/core/ids.js'
 import { Code, type Send, Status } from '../src/gen/roost/v1/messaging_pb.js'
 import { actOnChat, checkChat, toEnvelope } from './conformance_store_steps.js'
 import {
@@ -43,7 +43,7 @@ class ModelServer {
   readonly sends: Send[] = []
   #chat = BOB
   #isConnected = true
-  #readMark?: bigint
+  #readMark?: string
   /** The refs of incoming messages, by seq. */
   readonly #refs = new Map<bigint | undefined, bigint | undefined>()
   readonly #restores: { id: bigint }[] = []
@@ -60,7 +60,6 @@ class ModelServer {
   constructor(
     private readonly server: MockServer,
     private readonly roost: Roost,
-    private readonly store: Store,
     private socket: MockSocket,
   ) {}
 
@@ -146,10 +145,10 @@ class ModelServer {
       this.#refs.set(BigInt(first), envelope.messageRef?.seq)
       this.socket.emit({ case: 'entries', value: { incarnation: 1n, entries } })
       await this.step(['acknowledged', first])
-    } else if (verb === 'marked') assert.equal(String(this.#readMark ?? '-'), first)
-    else if (['shows', 'finds', 'unread'].includes(verb)) {
+    } else if (verb === 'marked') assert.equal(this.#readMark ?? '-', args.join(' '))
+    else if (['shows', 'finds', 'failures', 'unread'].includes(verb)) {
       assert.deepEqual(this.sends, [])
-      await checkChat(this.roost, this.store, this.#chat, verb, args)
+      await checkChat(this.roost, this.#chat, verb, args)
     } else await actOnChat(this.roost, this.#chat, verb, args)
   }
 
@@ -205,7 +204,7 @@ class ModelServer {
     if (frame.case === 'read') {
       const { from, upTo } = frame.value
       assert.equal(frame.value.messageRef?.seq, this.#refs.get(upTo?.seq))
-      this.#readMark = upTo?.seq
+      this.#readMark = `${upTo?.seq}${frame.value.isPrivate ? ' private' : ''}`
       this.socket.emit({ case: 'read', value: { from, upTo } })
     }
     if (frame.case !== 'send') return
@@ -225,10 +224,10 @@ class ModelServer {
 async function run(test: TestContext, steps: string[]): Promise<Roost> {
   const [server, store] = [new MockServer(), await signedUpStore()]
   const roost = await server.open(test, store)
-  const model = new ModelServer(server, roost, store, await server.welcome())
+  const model = new ModelServer(server, roost, await server.welcome())
   for (const step of steps) await model.step(step.split(' '))
   await model.settle()
-  assert.deepEqual([await roost.pendingCount(), model.sends], [0, []])
+  assert.deepEqual([await store.read((tx) => tx.scan('outbox')), model.sends], [[], []])
   return roost
 }
 
@@ -238,7 +237,7 @@ for (const { name, steps } of suite.storeScenarios)
 for (const { name, steps, sent = '', received = '', hasGap = false } of suite.scenarios) {
   test(name, { timeout: 30_000 }, async (test) => {
     const roost = await run(test, steps)
-    const messages = await roost.getMessages(BOB, 100)
+    const messages = (await roost.getMessages(BOB, 100)).sort((a, b) => a.localId - b.localId)
     const statuses = messages.flatMap(({ status }) =>
       status ? [status.type === 'rejected' ? Code[status.code] : status.type.toUpperCase()] : [],
     )

@@ -2,8 +2,8 @@
 
 import assert from 'node:assert/strict'
 import { create, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
-import type { MessageView, Roost } from '../src/client.js'
-import { isGroup, type Store } from '../src/core/store.js'
+import type { Message, Roost } from '../src/client.js'
+import { isGroup } from '../src/core/ids.js'
 import {
   Code,
   type EnvelopeSchema,
@@ -11,7 +11,7 @@ import {
   NoticeSchema,
   Relation,
 } from '../src/gen/roost/v1/messaging_pb.js'
-import { account, cursor, entry, messageRef } from './mock_server.js'
+import { account, cursor, entry, messageRef, REF_BASE } from './mock_server.js'
 
 type Envelope = MessageInitShape<typeof EnvelopeSchema>
 
@@ -19,7 +19,7 @@ const parseText = (text = '') => (text === '-' ? '' : text)
 
 /** Returns the envelope of an `incoming` or `notice` step. */
 export function toEnvelope(chat: string, verb: string, [seq = '', ...args]: string[]): Envelope {
-  if (verb === 'notice') return toNotice(chat, args)
+  if (verb === 'notice') return toNotice(chat, BigInt(seq), args)
   const [from, text, ...options] = args
   const envelope: Envelope = {
     ...entry(BigInt(seq)).envelope,
@@ -33,6 +33,7 @@ export function toEnvelope(chat: string, verb: string, [seq = '', ...args]: stri
     const relation = Relation[name.toUpperCase() as keyof typeof Relation]
     if (name === 'id') envelope.id = value
     else if (name === 'ref') envelope.messageRef = messageRef(BigInt(value))
+    else if (name === 'order') envelope.order = REF_BASE + BigInt(value)
     else if (name === 'sent') envelope.sentAtMs = BigInt(value)
     else if (name === 'kind') envelope.kind = Number(value)
     else if (name === 'redacted') envelope.isRedacted = true
@@ -47,17 +48,17 @@ export async function actOnChat(
   verb: string,
   args: string[],
 ): Promise<void> {
-  const target = (await roost.getMessages(chat, 100))[Number(args[0]) - 1] as MessageView
+  const target = (await roost.getMessages(chat, 100))[Number(args[0]) - 1] as Message
   const text = parseText(args[1])
   switch (verb) {
     case 'reply':
-      return roost.send(chat, { type: 'text', text, replyTo: target })
+      return void (await roost.send(chat, text, target))
     case 'reaction':
-      return roost.send(chat, { type: verb, emoji: text, target })
+      return roost.react(target, text)
     case 'edit':
-      return roost.send(chat, { type: verb, text, target })
+      return roost.edit(target, text)
     case 'deletion':
-      return roost.send(chat, { type: verb, target })
+      return roost.deleteForEveryone(target)
     case 'delete-locally':
       return roost.deleteLocally(target)
     case 'resend':
@@ -73,10 +74,9 @@ export async function actOnChat(
   }
 }
 
-/** Runs a `shows`, `finds` or `unread` step. */
+/** Runs a `shows`, `finds`, `failures` or `unread` step. */
 export async function checkChat(
   roost: Roost,
-  store: Store,
   chat: string,
   verb: string,
   args: string[],
@@ -85,34 +85,37 @@ export async function checkChat(
     return assert.deepEqual((await roost.getMessages(chat, 100)).map(describe), args)
   if (verb === 'finds')
     return assert.equal((await roost.search(args[0] ?? '', 100)).length, Number(args[1]))
-  // `getChat` would fetch the profile.
-  const { unread, isMessageRequest, hasLeft } =
-    (await store.read((tx) => tx.get('chats', chat))) ?? {}
+  if (verb === 'failures') {
+    const failures = await roost.getFailures()
+    return assert.deepEqual(
+      failures.map(({ action, code }) => `${action}:${Code[code]}`),
+      args,
+    )
+  }
+  const { unread, isMessageRequest, hasLeft } = await roost.getChat(chat)
   assert.deepEqual(
     [`${unread}`, isMessageRequest && 'request', hasLeft && 'left'].filter(Boolean),
     args,
   )
 }
 
-function toNotice(chat: string, [type = '', arg = '', user]: string[]): Envelope {
+function toNotice(chat: string, seq: bigint, [type = '', arg = '', user]: string[]): Envelope {
   const notice = create(NoticeSchema, {
     notice:
       type === 'read'
-        ? { case: 'read', value: { from: chat, upTo: cursor(BigInt(arg)) } }
+        ? {
+            case: 'read',
+            value: { from: chat, upTo: cursor(BigInt(arg)), isPrivate: user === 'private' },
+          }
         : { case: 'groupChanged', value: { group: chat, by: arg, [type]: [user] } },
   })
-  return { kind: Kind.NOTICE, body: toBinary(NoticeSchema, notice) }
+  const envelope = { kind: Kind.NOTICE, body: toBinary(NoticeSchema, notice) }
+  return type === 'read' ? envelope : { ...envelope, group: chat, messageRef: messageRef(seq) }
 }
 
-function describe({
-  author,
-  content,
-  isEdited,
-  reply,
-  reactions = {},
-  status,
-}: MessageView): string {
-  const type = content.type === 'gap' && content.isRollback ? 'rollback' : content.type
+function describe({ author, content, isEdited, reply, reactions, status }: Message): string {
+  const type =
+    content.type === 'gap' && content.isRollback ? 'rollback' : content.type.replace('Changed', '')
   const parts = [
     `${author}:${content.type === 'text' ? content.text : `(${type})`}`,
     isEdited && 'edited',

@@ -1,13 +1,13 @@
 import assert from 'node:assert/strict'
 import { beforeEach, mock, test } from 'node:test'
-import 'fake-indexeddb/auto'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
+import { withDerivedFields } from '../src/core/derived.js'
 import { applyEntries } from '../src/core/inbox.js'
 import { deleteMessage } from '../src/core/messages.js'
 import { applySendResponse, enqueueMessage } from '../src/core/outbox.js'
 import { listSendable } from '../src/core/resend_after_restore.js'
 import { rebase } from '../src/core/revisions.js'
-import { type Account, type Message, type Store, setMetadata } from '../src/core/store.js'
+import { type Credentials, type MessageRow, type Store, setMetadata } from '../src/core/store.js'
 import {
   cancelDownload,
   deleteFile,
@@ -28,9 +28,15 @@ import {
 import { openIndexedDb } from '../src/indexeddb.js'
 import { MediaClient } from '../src/media_client.js'
 import { png } from './image_fixtures.js'
+import 'fake-indexeddb/auto'
 
 const [ANN, BOB, CAROL] = ['+4915100000001', '+4915100000002', '+4915100000003']
-const account: Account = { user: ANN, device: 1, key: new Uint8Array(32), deviceName: 'browser' }
+const account: Credentials = {
+  user: ANN,
+  device: 1,
+  key: new Uint8Array(32),
+  deviceName: 'browser',
+}
 /** Takes three chunks on a fast link. */
 const PHOTO = png(4_000, 3_000, 1_000_000)
 
@@ -95,7 +101,7 @@ let server: MockMediaServer
 let nextId = 0
 
 beforeEach(async () => {
-  store = await openIndexedDb(`files-${nextId++}`)
+  store = withDerivedFields(await openIndexedDb(`files-${nextId++}`), () => {})
   server = new MockMediaServer()
   globalThis.fetch = ((url: string, init: RequestInit) => server.fetch(url, init)) as typeof fetch
 })
@@ -129,9 +135,9 @@ const photo = {
   name: 'lake.jpg',
   text: 'The lake',
 } as const
-const send = (to = BOB): Promise<void> =>
+const send = (to = BOB) =>
   store.write((tx) => enqueueMessage(tx, account, to, photo, `photo ${nextId++}`, 1_000))
-const message = async (chat = BOB): Promise<Message | undefined> =>
+const message = async (chat = BOB): Promise<MessageRow | undefined> =>
   (await store.read((tx) => tx.scan('messages', { first: [chat], last: [chat, Infinity] })))[0]
 
 const isComplete = (id: string): boolean =>
@@ -149,7 +155,7 @@ const cases: {
   name: string
   faults?: MockMediaServer['faults']
   requests: number
-  expected?: Message['status']
+  expected?: MessageRow['status']
 }[] = [
   { name: 'nothing fails', requests: 4 },
   { name: 'the node is down', faults: { POST: ['no connection'] }, requests: 5 },
@@ -217,7 +223,7 @@ test('deleting a message during its upload cancels the send and deletes the uplo
   assert.ok(deletedMessage)
   await store.write(async (tx) => {
     await deleteFile(tx, deletedMessage)
-    tx.delete('messages', [deletedMessage.chat, deletedMessage.sortKey])
+    tx.delete('messages', [deletedMessage.chat, deletedMessage.localId])
   })
   await runLeader()
   assert.deepEqual(await sentFileIds(), [])
@@ -285,18 +291,19 @@ test('a download can be withheld, canceled and evicted, but an unsent file is ke
   await store.write(async (tx) => setMetadata(tx, 'downloadsOnlyOnRequest', true))
   await receive('lake', PHOTO.length)
   assert.equal(await transferCount(), 0)
-  const { sortKey, content } = (await message()) as Message
+  const row = (await message()) as MessageRow
+  const { localId, content } = row
   assert.ok(content.type === 'file')
-  const download = () => store.write(async (tx) => enqueueDownload(tx, BOB, sortKey, content.file))
+  const download = () => store.write(async (tx) => enqueueDownload(tx, row, content.file))
   await download()
-  await store.write((tx) => cancelDownload(tx, BOB, sortKey))
+  await store.write((tx) => cancelDownload(tx, BOB, localId))
   assert.equal(await transferCount(), 0)
   await download()
   await runLeader()
   await send(CAROL)
-  const queued = (await message(CAROL)) as Message
-  assert.equal(await store.write((tx) => evictFile(tx, CAROL, queued.sortKey)), false)
-  assert.equal(await store.write((tx) => evictFile(tx, BOB, sortKey)), true)
+  const queued = (await message(CAROL)) as MessageRow
+  assert.equal(await store.write((tx) => evictFile(tx, CAROL, queued.localId)), false)
+  assert.equal(await store.write((tx) => evictFile(tx, BOB, localId)), true)
   const files = await store.read((tx) => tx.scan('files'))
   assert.deepEqual(
     files.map(({ chat }) => chat),
@@ -404,21 +411,19 @@ const revisionCases: [steps: Step[], isKept: boolean][] = [
   [['edit', 'reject'], true],
   [['deletion', 'reject'], true],
   [['edit', 'deletion', 'accept', 'reject'], true],
-  [['deletion', 'deletion', 'reject', 'reject'], true],
   [['deletion', 'accept'], false],
-  [['deletion', 'deletion', 'reject', 'accept'], false],
   [['deletion', 'local deletion', 'reject'], false],
   [['deletion', 'remote deletion', 'reject'], false],
 ]
 
-function applyStep(target: Message, step: Step): Promise<unknown> {
+function applyStep(target: MessageRow, step: Step): Promise<unknown> {
   return store.write(async (tx): Promise<unknown> => {
     tx.put('metadata', { name: 'account', value: account })
     if (step === 'edit' || step === 'deletion')
       return enqueueMessage(tx, account, BOB, { type: step, text: 'a', target }, `${nextId++}`, 0)
-    if (step === 'local deletion') return deleteMessage(tx, BOB, target.sortKey)
+    if (step === 'local deletion') return deleteMessage(tx, BOB, target.localId)
     if (step === 'remote deletion')
-      return rebase(tx, BOB, target.sortKey, {
+      return rebase(tx, BOB, target.localId, {
         relation: Relation.DELETION,
         by: ANN,
         text: '',

@@ -101,7 +101,7 @@ test('a send with an unknown error code is retried only if retryable', async (ro
       value: { id, to, status: Status.REJECTED, error: { code: UNKNOWN as Code, retryable } },
     })
   }
-  await until(roost, async () => (await roost.pendingCount()) === 0)
+  await until(roost, async () => (await roost.getChat(BOB)).lastMessage?.status?.type !== 'queued')
   assert.deepEqual(
     (await roost.getMessages(BOB, 9)).map(({ status }) => status),
     [{ type: 'rejected', code: UNKNOWN }],

@@ -1,11 +1,13 @@
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
 import { create, fromBinary, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
+import { StorageError } from '../src/core/errors.js'
 import { isWithheld } from '../src/core/history_state.js'
 import { applyEntries } from '../src/core/inbox.js'
 import { deleteMessage } from '../src/core/messages.js'
+import { inOrder } from '../src/core/order.js'
 import { applySendResponse, enqueueMessage } from '../src/core/outbox.js'
-import type { Table } from '../src/core/store.js'
+import { setMetadata, type Table } from '../src/core/store.js'
 import { type Signal, SignalSchema } from '../src/gen/roost/history/v1/history_pb.js'
 import {
   EntriesSchema,
@@ -18,14 +20,14 @@ import {
 import { generateKeyPair } from '../src/history/crypto.js'
 import { History, step } from '../src/history/index.js'
 import type { PartStorage } from '../src/history/parts.js'
-import { account, BOB, entry, messageRef, signedUpStore } from './mock_server.js'
+import { account, BOB, entry, messageRef, signedUpStore, withoutClient } from './mock_server.js'
 
 const PASSPHRASE = 'wrens roost in hedges'
 /** More than the number of round trips in a transfer of one part. */
 const ROUNDS = 4
 
 async function newDevice(device: number, user = account.user) {
-  const store = await signedUpStore()
+  const store = withoutClient(await signedUpStore())
   const context = { account: { ...account, user, device }, store, broadcast: () => {} }
   const rows = <T extends Table>(table: T) => store.read((tx) => tx.scan(table))
   return {
@@ -35,7 +37,7 @@ async function newDevice(device: number, user = account.user) {
     history: new History(context),
     transfer: async () => (await rows('historyTransfers'))[0] ?? assert.fail('no transfer'),
     texts: async () =>
-      (await rows('messages')).map(({ content }) =>
+      (await store.read((tx) => tx.scan('messages', inOrder(BOB)))).map(({ content }) =>
         'text' in content ? content.text : content.type,
       ),
   }
@@ -66,9 +68,9 @@ async function setUp() {
   const relay = async (tamper: (signal: Signal['signal']) => unknown = () => {}) => {
     for (const device of Array.from({ length: ROUNDS }, () => [sender, receiver]).flat()) {
       for (let steps = 0; await step(device, media); steps++) assert.ok(steps < 100)
-      for (const { to, sortKey, id, kind, body } of await device.rows('outbox')) {
+      for (const { to, localId, id, kind, body } of await device.rows('outbox')) {
         if (kind !== Kind.DATA) continue
-        await device.store.write(async (tx) => tx.delete('outbox', [to, sortKey]))
+        await device.store.write(async (tx) => tx.delete('outbox', [to, localId]))
         const signal = fromBinary(SignalSchema, body)
         await tamper(signal.signal)
         const envelope = {
@@ -84,8 +86,13 @@ async function setUp() {
     }
   }
   const transfer = async (link: 'qr' | 'typed', tamper?: Parameters<typeof relay>[0]) => {
-    const secret = await sender.history.createLinkSecret()
-    await receiver.history.request(link === 'qr' ? secret : undefined)
+    const secret = crypto.getRandomValues(new Uint8Array(32))
+    await sender.store.write(async (tx) =>
+      setMetadata(tx, 'linkSecret', { secret, expiresAtMs: Date.now() + 600_000 }),
+    )
+    await receiver.history.request(
+      link === 'qr' ? Buffer.from(secret).toString('base64url') : undefined,
+    )
     await relay(tamper)
     assert.equal((await receiver.transfer()).state, 'requested', 'the sender must ask first')
     await sender.history.approve((await sender.transfer()).id)
@@ -201,7 +208,7 @@ test('a file can be imported twice and does not bring back a deleted message', a
   for (const _ of [1, 2]) await receiver.history.importFile(file, PASSPHRASE)
   assert.deepEqual(await receiver.texts(), ['deleted', '2'])
   const [placeholder] = await sender.rows('messages')
-  await sender.store.write((tx) => deleteMessage(tx, BOB, placeholder?.sortKey ?? assert.fail()))
+  await sender.store.write((tx) => deleteMessage(tx, BOB, placeholder?.localId ?? assert.fail()))
   await sender.history.importFile(file, PASSPHRASE)
   assert.deepEqual(await sender.texts(), ['deleted', '2'])
 })
@@ -209,10 +216,10 @@ test('a file can be imported twice and does not bring back a deleted message', a
 test('an invalid file is rejected with its reason', async () => {
   const file = await (await setUp()).sender.history.exportFile(PASSPHRASE)
   const { history, texts } = await newDevice(1, 'carol')
-  await assert.rejects(history.importFile(file.slice(1), PASSPHRASE), { reason: 'format' })
-  await assert.rejects(history.importFile(file.slice(0, -1), PASSPHRASE), { reason: 'damaged' })
-  await assert.rejects(history.importFile(file, 'wrong'), { reason: 'passphrase' })
-  await assert.rejects(history.importFile(file, PASSPHRASE), { reason: 'user' })
+  await assert.rejects(history.importFile(file.slice(1), PASSPHRASE), { problem: 'format' })
+  await assert.rejects(history.importFile(file.slice(0, -1), PASSPHRASE), { problem: 'damaged' })
+  await assert.rejects(history.importFile(file, 'wrong'), { problem: 'passphrase' })
+  await assert.rejects(history.importFile(file, PASSPHRASE), { problem: 'user' })
   assert.deepEqual(await texts(), [])
 })
 
@@ -240,7 +247,8 @@ test('a full store fails the transfer on both devices', async (test) => {
   const writeUnlessMessages: typeof write = (fn) =>
     write(async (tx) => {
       const result = await fn(tx)
-      if ((await tx.scan('messages')).length > 0) throw new DOMException('', 'QuotaExceededError')
+      if ((await tx.scan('messages')).length > 0)
+        throw new StorageError('full', new DOMException('', 'QuotaExceededError'))
       return result
     })
   test.mock.method(receiver.store, 'write', writeUnlessMessages)

@@ -41,7 +41,7 @@ test('a sender cannot disguise a file extension or attach a huge thumbnail', () 
   const receiveFile = (name: string, thumbnail: Uint8Array) => {
     const body = toBinary(FileSchema, create(FileSchema, { id: 'a', name, thumbnail }))
     const meaning = parseContent(Kind.FILE, body)
-    const content = meaning.type === 'post' ? toContent(meaning.body, 'bob') : undefined
+    const content = meaning.type === 'post' ? toContent(meaning.body) : undefined
     return content?.type === 'file' && [content.file.name, content.file.thumbnail !== undefined]
   }
   assert.deepEqual(receiveFile('bill\u202efdp.exe', png(16_000, 16_000)), ['bill_fdp.exe', false])

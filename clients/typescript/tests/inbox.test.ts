@@ -1,17 +1,21 @@
 import assert from 'node:assert/strict'
 import { beforeEach, test } from 'node:test'
-import 'fake-indexeddb/auto'
 import { create, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
+import { SYSTEM_CHAT } from '../src/core/ids.js'
 import { applyEntries } from '../src/core/inbox.js'
-import { applySendResponse, type Draft, enqueueMessage, enqueueResend } from '../src/core/outbox.js'
+import {
+  applySendResponse,
+  enqueueMessage,
+  enqueueResend,
+  type LoadedDraft,
+} from '../src/core/outbox.js'
 import { applyReceipts } from '../src/core/receipts.js'
 import {
-  type Account,
+  type Credentials,
   getMetadata,
-  type Message,
+  type MessageRow,
   PRESENCE_HIDDEN,
   type Store,
-  SYSTEM_CHAT,
   setMetadata,
 } from '../src/core/store.js'
 import {
@@ -29,14 +33,21 @@ import {
   Status,
 } from '../src/gen/roost/v1/messaging_pb.js'
 import { openIndexedDb } from '../src/indexeddb.js'
+import { withoutClient } from './mock_server.js'
+import 'fake-indexeddb/auto'
 
 const [ANN, BOB, GROUP] = ['+4915100000001', '+4915100000002', 'group.friends']
-const account: Account = { user: ANN, device: 1, key: new Uint8Array(32), deviceName: 'browser' }
+const account: Credentials = {
+  user: ANN,
+  device: 1,
+  key: new Uint8Array(32),
+  deviceName: 'browser',
+}
 let store: Store
 let nextId = 0
 
 beforeEach(async () => {
-  store = await openIndexedDb(`inbox-${nextId++}`)
+  store = withoutClient(await openIndexedDb(`inbox-${nextId++}`))
   await store.write(async (tx) => setMetadata(tx, 'account', account))
 })
 
@@ -77,7 +88,7 @@ const relatesTo = (relation: Relation, author: string, seq: bigint) => ({
   messageRef: { incarnation: 1n, seq },
 })
 
-const enqueue = (draft: Draft, id: string, to = BOB): Promise<void> =>
+const enqueue = (draft: LoadedDraft, id: string, to = BOB) =>
   store.write((tx) => enqueueMessage(tx, account, to, draft, id, 1_000))
 
 /** Accepts an outbox message at `seq`, or rejects it if `seq` is omitted. */
@@ -107,7 +118,7 @@ const receipt = (fields: MessageInitShape<typeof ReceiptSchema>) =>
 
 const chatRow = (id: string) => store.read((tx) => tx.get('chats', id))
 
-const messages = (chat: string): Promise<Message[]> =>
+const messages = (chat: string): Promise<MessageRow[]> =>
   store.read((tx) => tx.scan('messages', { first: [chat], last: [chat, Infinity] }))
 
 const transcript = async (chat: string): Promise<string[]> =>
@@ -122,7 +133,7 @@ test('redelivered entries are stored and counted as unread only once', async () 
   const [chat, cursor] = await store.read(
     async (tx) => [await tx.get('chats', BOB), await getMetadata(tx, 'cursor')] as const,
   )
-  assert.equal(chat?.unread, 3)
+  assert.equal(chat?.derived?.unread, 3)
   assert.deepEqual(cursor, { incarnation: 1, seq: 3 })
 })
 
@@ -133,7 +144,7 @@ test("a message from the user's other device is shown as sent and reads nothing"
     text('hi Bob', { from: ANN, to: BOB, messageRef: { incarnation: 4n, seq: 7n } }),
   )
   assert.deepEqual(await statuses(BOB), [undefined, 'accepted'])
-  assert.equal((await store.read((tx) => tx.get('chats', BOB)))?.unread, 1)
+  assert.equal((await store.read((tx) => tx.get('chats', BOB)))?.derived?.unread, 1)
 })
 
 test('old receipts, data loss and recreated accounts never make a status regress', async () => {
@@ -157,11 +168,11 @@ test("receipts of any range size apply to another device's messages that arrive 
 test('missed receipts trigger status queries, and rejected queries keep the status', async () => {
   const seqs = Array.from({ length: 1_100 }, (_, index) => index + 1)
   await store.write(async (tx) => {
-    tx.put('chats', { id: BOB, timestampMs: 0, unread: 0 })
+    tx.put('chats', { id: BOB, timestampMs: 0 })
     for (const seq of seqs) {
       const message = {
         chat: BOB,
-        sortKey: seq,
+        localId: seq,
         id: `${seq}`,
         author: ANN,
         isOwn: true,
@@ -173,9 +184,10 @@ test('missed receipts trigger status queries, and rejected queries keep the stat
         content: { type: 'deleted' },
         status: { type: 'accepted' },
         messageRef: { incarnation: 1, seq },
+        order: { incarnation: 0, seq },
       })
     }
-    tx.put('messageRefs', { chat: BOB, side: 1, incarnation: 1, seq: 1, sortKey: 1 })
+    tx.put('messageRefs', { chat: BOB, side: 1, incarnation: 1, seq: 1, localId: 1 })
     await applyReceipts(tx, create(ReceiptsSchema, { missedUpTo: 9n }))
   })
   assert.deepEqual(
@@ -221,7 +233,7 @@ test('a rejected edit, reaction or deletion is rolled back', async () => {
   await send('original', 'id', 1)
   const [target] = await messages(BOB)
   assert.ok(target)
-  const drafts: Draft[] = [
+  const drafts: LoadedDraft[] = [
     { type: 'edit', text: 'after', target },
     { type: 'deletion', target },
     { type: 'reaction', emoji: '👍', target },
@@ -238,9 +250,9 @@ test('a rejected edit, reaction or deletion is rolled back', async () => {
 test('a rejected message is resent once, even after a double click', async () => {
   await enqueue({ type: 'text', text: 'hello' }, 'id')
   await respond('id')
-  const sortKey = (await messages(BOB))[0]?.sortKey ?? 0
+  const localId = (await messages(BOB))[0]?.localId ?? 0
   for (const id of ['first', 'second'])
-    await store.write((tx) => enqueueResend(tx, account, BOB, sortKey, id, 1_000))
+    await store.write((tx) => enqueueResend(tx, account, BOB, localId, id, 1_000))
   assert.deepEqual(
     (await messages(BOB)).map(({ id }) => id),
     ['first'],
@@ -292,10 +304,10 @@ test('a read mark from another device applies here and is not sent again', async
   const inGroup = (seq: bigint) =>
     text(`${seq}`, { group: GROUP, messageRef: { incarnation: 1n, seq } })
   await receive(1, inGroup(71n), inGroup(72n), inGroup(73n), read(2n))
-  assert.equal((await chatRow(GROUP))?.unread, 1)
+  assert.equal((await chatRow(GROUP))?.derived?.unread, 1)
   await receive(5, read(3n), read(1n))
   const chat = await chatRow(GROUP)
-  assert.deepEqual([chat?.unread, chat?.readUpTo], [0, chat?.lastSortKey])
+  assert.deepEqual([chat?.derived?.unread, chat?.needsReadMark ?? false], [0, false])
 })
 
 test('account changes and failed deliveries to group members are shown', async () => {
@@ -309,14 +321,12 @@ test('account changes and failed deliveries to group members are shown', async (
     }),
     notice({ case: 'undelivered', value: { group: GROUP, id: 'id', members: [BOB] } }),
   )
-  const changes = (await messages(SYSTEM_CHAT)).map(
-    ({ content }) => content.type === 'account' && content.change,
-  )
+  const changes = (await messages(SYSTEM_CHAT)).map(({ content }) => content)
   assert.deepEqual(changes, [
-    { type: 'device-added', device: 'phone' },
-    { type: 'lock-set', device: 'browser' },
+    { type: 'accountChanged', change: 'deviceAdded', device: 'phone' },
+    { type: 'accountChanged', change: 'lockSet', device: 'browser' },
   ])
-  assert.equal((await chatRow(SYSTEM_CHAT))?.unread, 1)
+  assert.equal((await chatRow(SYSTEM_CHAT))?.derived?.unread, 1)
   assert.deepEqual((await messages(GROUP))[0]?.notDeliveredTo, [BOB])
   await assert.rejects(enqueue({ type: 'text', text: 'hello' }, 'id', SYSTEM_CHAT))
 })
@@ -342,11 +352,12 @@ test('messages that expired after a short time to live leave no gap notice', asy
 })
 
 test('a new invitation brings a declined group back from the archive', async () => {
-  const declined = { id: GROUP, timestampMs: 0, unread: 0, hasLeft: true, isArchived: true }
+  const state = { archived: { isSet: true, changedMs: 1 } }
+  const declined = { id: GROUP, timestampMs: 0, hasLeft: true, state }
   await store.write(async (tx) => tx.put('chats', declined))
   await receive(1, notice({ case: 'groupChanged', value: { group: GROUP, by: BOB, added: [ANN] } }))
   const chat = await chatRow(GROUP)
-  assert.deepEqual([chat?.isArchived, chat?.isMessageRequest], [false, true])
+  assert.deepEqual([chat?.state?.archived?.isSet, chat?.isMessageRequest], [false, true])
 })
 
 test("a stranger's message creates a message request, but a contact's does not", async () => {
@@ -390,7 +401,7 @@ test('a group is one chat, with its members as authors', async () => {
     text('welcome', inGroup(1n)),
     text('hello', { ...inGroup(2n), from: '+4915100000003' }),
   )
-  assert.deepEqual(await transcript(GROUP), ['group', 'welcome', 'hello'])
+  assert.deepEqual(await transcript(GROUP), ['groupChanged', 'welcome', 'hello'])
   const profile = await store.read((tx) => tx.get('profiles', GROUP))
   assert.equal(profile?.name, 'Friends')
 })

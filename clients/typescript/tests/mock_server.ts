@@ -1,10 +1,10 @@
 /** A mock server whose frames the test controls, and a client connected to it. */
 
 import { EventEmitter, once } from 'node:events'
-import type { TestContext } from 'node:test'
-import 'fake-indexeddb/auto'
+import { test as nodeTest, type TestContext } from 'node:test'
 import { create, fromBinary, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
 import { Roost, type RoostOptions } from '../src/client.js'
+import { withDerivedFields } from '../src/core/derived.js'
 import { type Store, setMetadata } from '../src/core/store.js'
 import {
   type ClientFrame,
@@ -15,6 +15,10 @@ import {
 } from '../src/gen/roost/v1/messaging_pb.js'
 import { openIndexedDb } from '../src/indexeddb.js'
 import { singleProcessElection } from '../src/tab_leader.js'
+import 'fake-indexeddb/auto'
+
+// Unless a test mocks it, every request fails as it would offline.
+globalThis.fetch = () => Promise.reject(new TypeError('offline'))
 
 export const BOB = 'bob'
 export const account = { user: 'ann', device: 1, key: new Uint8Array(32), deviceName: 'browser' }
@@ -125,10 +129,53 @@ export async function signedUpStore(): Promise<Store> {
   return store
 }
 
+/** Adds the derived fields to a store that a test uses without a client. */
+export const withoutClient = (store: Store): Store => withDerivedFields(store, () => {})
+
 /** Waits until `isDone` returns true, checking again after each event. */
 export async function until(roost: Roost, isDone: () => unknown): Promise<void> {
   const events = new AsyncQueue<unknown>()
   const unsubscribe = roost.subscribe((event) => events.push(event))
   while (!(await isDone())) await events.next()
   unsubscribe()
+}
+
+/** Mocks `fetch`, with `respond` providing the response body of each RPC. */
+export function mockRpc(
+  test: TestContext,
+  respond: (
+    url: string,
+    request: Uint8Array,
+    signal: AbortSignal,
+  ) => Uint8Array | Promise<Uint8Array>,
+): void {
+  const grpcFrame = (flag: number, bytes: Uint8Array) => {
+    const header = Buffer.from([flag, 0, 0, 0, 0])
+    header.writeUInt32BE(bytes.length, 1)
+    return Buffer.concat([header, bytes])
+  }
+  test.mock.method(
+    globalThis,
+    'fetch',
+    async (url: string, { body, signal }: { body: Uint8Array; signal: AbortSignal }) => {
+      const frames = [
+        grpcFrame(0, await respond(url, body.subarray(5), signal)),
+        grpcFrame(0x80, Buffer.from('grpc-status: 0\r\n')),
+      ]
+      return new Response(Buffer.concat(frames), {
+        headers: { 'content-type': 'application/grpc-web+proto' },
+      })
+    },
+  )
+}
+
+/** Defines a test in which errors logged by the SDK are counted instead of printed. */
+export function test(
+  name: string,
+  fn: (test: TestContext, server: MockServer, errors: () => number) => Promise<void>,
+): void {
+  void nodeTest(name, { timeout: 30_000 }, (test) => {
+    const { mock } = test.mock.method(console, 'error', () => {})
+    return fn(test, new MockServer(), () => mock.callCount())
+  })
 }

@@ -7,7 +7,8 @@ import { test as nodeTest, type TestContext } from 'node:test'
 import { create, fromBinary, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
 import type { Roost } from '../src/client.js'
 import { getText } from '../src/core/body.js'
-import { getMetadata, type Store, SYSTEM_CHAT } from '../src/core/store.js'
+import { SYSTEM_CHAT } from '../src/core/ids.js'
+import { getMetadata, type Store } from '../src/core/store.js'
 import {
   type ClientFrame,
   Code,
@@ -214,16 +215,16 @@ test('a second restore with lower seqs resets the cursor and watermarks', async 
   scenario.rewindTo = cursor(1n)
   await scenario.connect(BACKUP_MS + 20n, 2)
   for (const send of await scenario.drainSends()) scenario.respond(send, second)
-  await scenario.push(second, 'second history')
+  await scenario.push(second, 'second history', { order: REF_BASE + second + 1n })
   await scenario.roost.send(BOB, 'new')
-  for (const send of await scenario.drainSends()) scenario.respond(send, second + 1n)
+  for (const send of await scenario.drainSends()) scenario.respond(send, second + 2n)
   await scenario.drainSends()
   assert.deepEqual(await scenario.transcript(), [
     'shared',
-    'first history',
     'delivered delivered',
     'second history',
     'new accepted',
+    'first history',
   ])
   assert.deepEqual(await scenario.store.read((tx) => getMetadata(tx, 'seqsBeforeGaps')), [
     1,
@@ -386,7 +387,7 @@ test('a redelivered message is shown once, and both of its refs resolve', async 
   assert.equal(queuePosition?.seq, Number(JUMP + 1n))
   assert.deepEqual(
     [reactions, current?.seq, (await scenario.roost.getChat(BOB)).unread],
-    [{ [BOB]: '👍' }, Number(REF_BASE + JUMP + 1n), 6],
+    [{ [BOB]: '👍' }, Number(REF_BASE + JUMP + 1n), 4],
   )
 })
 

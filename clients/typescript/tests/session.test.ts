@@ -16,12 +16,12 @@ import {
 const NOW = 1_000_000
 const BOB = '+4915100000002'
 
-const message = (sortKey: number, to = BOB): OutgoingMessage => ({
-  sortKey,
-  id: `m${sortKey}`,
+const message = (localId: number, to = BOB): OutgoingMessage => ({
+  localId,
+  id: `m${localId}`,
   to,
   kind: Kind.TEXT,
-  body: new Uint8Array([sortKey]),
+  body: new Uint8Array([localId]),
   sentAtMs: 5,
 })
 

@@ -10,86 +10,82 @@ import {
   flagAfter,
   markCleared,
 } from '../core/chat_state.js'
+import { InvalidError } from '../core/errors.js'
+import { isAddress, SYSTEM_CHAT } from '../core/ids.js'
 import { getOrCreateChat } from '../core/messages.js'
-import type { Chat } from '../core/store.js'
+import { END } from '../core/order.js'
+import type { KeyRange } from '../core/store.js'
+import type { Chat, ChatPatch } from '../core/types.js'
+import * as unread from '../core/unread.js'
 import type { ClientContext } from './context.js'
-import { type ChatView, toChatView } from './views.js'
 
-/** The fields of a chat that an app may change. */
-export type ChatPatch = Partial<
-  Pick<
-    Chat,
-    | 'draft'
-    | 'isPinned'
-    | 'isMuted'
-    | 'isArchived'
-    | 'isMessageRequest'
-    | 'hasLeft'
-    | 'onlyAdminsPost'
-  >
->
-
-export async function getChats(context: ClientContext): Promise<ChatView[]> {
-  const chats = await context.store.read(async (tx) =>
-    Promise.all((await tx.scan('chats')).filter(isShown).map((chat) => toChatView(tx, chat))),
-  )
-  for (const { id, profile } of chats) context.profiles.fetchIfStale(id, profile)
-  return chats.sort(
-    (a, b) => Number(!!b.isPinned) - Number(!!a.isPinned) || b.timestampMs - a.timestampMs,
-  )
+export function getChats(
+  context: ClientContext,
+  limit: number,
+  after = '',
+  isArchived?: boolean,
+): Promise<Chat[]> {
+  const folder = isArchived === undefined ? [] : [Number(isArchived)]
+  const index = isArchived === undefined ? 'chatList' : 'chatFolders'
+  // No id contains a space, so this is the lowest key above `after`.
+  const range: KeyRange = { index, first: [...folder, `${after} `], last: [...folder, END], limit }
+  return context.view(async (views) => {
+    const rows = await views.tx.scan('chats', range)
+    return Promise.all(rows.map((row) => views.toChat(row)))
+  })
 }
 
-export async function getChat(context: ClientContext, id: string): Promise<ChatView> {
-  const chat = await context.store.read(async (tx) =>
-    toChatView(tx, await getOrCreateChat(tx, id, 0)),
-  )
-  context.profiles.fetchIfStale(id, chat.profile)
-  return chat
-}
-
-export async function clearChat(
+export async function emptyChat(
   context: ClientContext,
   chat: string,
-  as: Chat['emptiedAs'],
+  isDeletion: boolean,
 ): Promise<void> {
-  let upTo = 0
-  await context.update([chat], async (tx) => {
-    await markCleared(tx, chat, as === 'deleted', Date.now())
-    upTo = (await tx.get('chats', chat))?.lastSortKey ?? 0
+  checkChat(chat)
+  const upTo = await context.update(chat, async (tx) => {
+    await markCleared(tx, chat, isDeletion, Date.now())
+    return (await tx.get('chats', chat))?.localIdMax ?? 0
   })
   for (let isDone = false; !isDone;)
-    await context.updateAndSend(chat, async (tx) => {
-      isDone = await clearChatStep(tx, chat, upTo)
-    })
+    isDone = await context.update(chat, (tx) => clearChatStep(tx, chat, upTo))
 }
 
-export async function markRead(context: ClientContext, chat: string): Promise<void> {
-  // Without this check, a page that calls `markRead` on every change would loop forever.
-  if (!(await context.store.read((tx) => tx.get('chats', chat)))?.unread) return
-  await context.updateAndSend(chat, async (tx) =>
-    tx.put('chats', { ...(await getOrCreateChat(tx, chat, Date.now())), unread: 0 }),
-  )
+export async function markRead(context: ClientContext, id: string): Promise<void> {
+  await context.update(id, async (tx) => {
+    const chat = await tx.get('chats', id)
+    // Without this check, a page that calls `markRead` on every change would loop forever.
+    if (!chat?.derived?.unread) return
+    await unread.markRead(tx, chat)
+    tx.put('chats', chat)
+  })
 }
 
 export async function updateChat(
   context: ClientContext,
-  chat: string,
+  id: string,
   patch: ChatPatch,
 ): Promise<void> {
-  const { isPinned: pinned, isMuted: muted, isArchived: archived, ...local } = patch
+  checkChat(id)
+  const { isPinned: pinned, isMuted: muted, isArchived: archived, draft, isMessageRequest } = patch
   const flags = Object.entries({ pinned, muted, archived }).filter(([, it]) => it !== undefined)
-  await context.update([chat], async (tx) => {
-    const stored = await getOrCreateChat(tx, chat, Date.now())
-    if (patch.isMessageRequest === false) await acceptChat(tx, stored, Date.now())
+  // A draft, which changes with every key, must not end the backoff of a reconnection.
+  const hasWork = flags.length > 0 || isMessageRequest === false
+  await context.update(hasWork ? id : undefined, async (tx) => {
+    const chat = await getOrCreateChat(tx, id)
+    if (isMessageRequest === false) await acceptChat(tx, chat, Date.now())
     for (const [name, isSet] of flags as ['pinned' | 'muted' | 'archived', boolean][])
-      await changeState(tx, stored, {
-        [name]: await flagAfter(tx, stored.state?.[name], isSet, Date.now()),
+      await changeState(tx, chat, {
+        [name]: await flagAfter(tx, chat.state?.[name], isSet, Date.now()),
       })
-    tx.put('chats', { ...stored, ...local, isHidden: undefined })
+    if (draft) chat.timestampMs ||= Date.now()
+    tx.put('chats', {
+      ...chat,
+      draft: draft ?? chat.draft,
+      isMessageRequest: isMessageRequest ?? chat.isMessageRequest,
+    })
   })
-  // Read receipts are withheld until a message request is accepted.
-  if (flags.length > 0 || patch.isMessageRequest === false)
-    context.broadcast({ type: 'flush', chat })
 }
 
-const isShown = ({ isHidden, lastSortKey }: Chat): boolean => !isHidden || lastSortKey !== undefined
+function checkChat(id: string): void {
+  if (!isAddress(id) && id !== SYSTEM_CHAT)
+    throw new InvalidError('the chat is not the id of a user or group')
+}

@@ -3,29 +3,18 @@
  * behavior.
  */
 
-import type { HistoryTransfer } from '../core/history_rows.js'
 import { isWithheld } from '../core/history_state.js'
-import { getMetadata, type ReadTransaction } from '../core/store.js'
+import type { HistoryTransfer } from '../core/types.js'
 import type { History } from '../history/index.js'
-import { type ClientContext, isSameDevice, NO_ACCOUNT_MESSAGE } from './context.js'
+import type { ClientContext } from './context.js'
 
-export async function history(context: ClientContext): Promise<History> {
+/** Loads the history code for the signed-in device. */
+export async function load(context: ClientContext): Promise<History> {
+  const login = context.login()
   const { History } = await import('../history/index.js')
-  const account = context.account
-  if (!account) throw new Error(NO_ACCOUNT_MESSAGE)
-  const { store } = context
-  const checkAccount = async (tx: ReadTransaction): Promise<void> => {
-    if (!isSameDevice(account, await getMetadata(tx, 'account')))
-      throw new Error(NO_ACCOUNT_MESSAGE)
-  }
-  return new History({
-    account,
-    store: {
-      read: (fn) => store.read((tx) => checkAccount(tx).then(() => fn(tx))),
-      write: (fn) => store.write((tx) => checkAccount(tx).then(() => fn(tx))),
-    },
-    broadcast: (message) => context.broadcast(message),
-  })
+  return new History({ ...login, broadcast: (message) => context.broadcast(message) }, (fraction) =>
+    context.emit({ type: 'archiveProgress', fraction }),
+  )
 }
 
 export async function getHistoryTransfers(context: ClientContext): Promise<HistoryTransfer[]> {
@@ -33,5 +22,17 @@ export async function getHistoryTransfers(context: ClientContext): Promise<Histo
   return rows
     .filter((row) => !isWithheld(row, rows))
     .sort((a, b) => a.startedAtMs - b.startedAtMs)
-    .map(({ secrets: _, ...row }) => row)
+    .map(({ id, role, state, receiverName, isAuthenticated, digits, progress, ...row }) => ({
+      id,
+      isSender: role === 'sender',
+      state,
+      receiverName,
+      isAuthenticated,
+      digits,
+      progress,
+      errorCode: row.errorCode,
+      isStoreFull: row.isStoreFull,
+      isContested: row.isContested,
+      hasLinkSecret: row.hasLinkSecret,
+    }))
 }

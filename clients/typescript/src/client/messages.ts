@@ -3,54 +3,59 @@
  * behavior.
  */
 
-import { Bot, type BotReply } from '../bot.js'
 import { getText, mediaKind } from '../core/body.js'
-import { deleteMessage, getOrCreateChat } from '../core/messages.js'
-import { type Draft, enqueueMessage, enqueueResend, type FileDraft } from '../core/outbox.js'
-import type { Content, Message } from '../core/store.js'
+import { DeviceRemovedError, InvalidError, NotSignedInError } from '../core/errors.js'
+import { deleteMessage, getOrCreateChat, messagePages } from '../core/messages.js'
+import { inOrder } from '../core/order.js'
+import { enqueueMessage, enqueueResend, type LoadedDraft } from '../core/outbox.js'
+import { getMetadata, type MessageRow } from '../core/store.js'
+import type { Content, Draft, Message, MessageKey } from '../core/types.js'
 import type { ClientContext } from './context.js'
-import { type MessageView, withQuote, withQuotes } from './views.js'
+import { Views } from './views.js'
 
-/** A file to send. Its MIME type is `content.type`. */
-export interface Attachment extends Omit<FileDraft, 'bytes' | 'mimeType'> {
-  content: Blob
+const DRAFT_TYPES: Draft['type'][] = ['text', 'custom', 'file', 'reaction', 'edit', 'deletion']
+
+export function getMessage(
+  context: ClientContext,
+  chat: string,
+  localId: number,
+): Promise<Message | undefined> {
+  return context.view((views) => views.messageAt({ chat, localId }))
 }
 
-/**
- * Number of messages that a search reads per transaction. Writes are blocked while each of these
- * transactions runs.
- */
-const SEARCH_PAGE_SIZE = 500
-
-export async function getMessages(
+export function getMessages(
   context: ClientContext,
   chat: string,
   limit: number,
-  before: number,
-): Promise<MessageView[]> {
-  const range = { first: [chat], last: [chat, before - 1], reverse: true, limit }
-  return (
-    await context.store.read(async (tx) => withQuotes(tx, await tx.scan('messages', range)))
-  ).reverse()
+  before?: string,
+): Promise<Message[]> {
+  return context.view(async (views) => {
+    const range = { ...inOrder(chat, '', before), reverse: true, limit: limit + 1 }
+    const rows = (await views.tx.scan('messages', range)).filter(
+      ({ sortKey }) => sortKey !== before,
+    )
+    return views.toMessages(rows.slice(0, limit).reverse())
+  })
 }
 
-export async function getMessagesFrom(
+export function getMessagesFrom(
   context: ClientContext,
   chat: string,
-  from: number,
+  sortKey: string,
   limit: number,
-): Promise<MessageView[]> {
-  const range = { first: [chat, from], last: [chat, Infinity], limit }
-  return context.store.read(async (tx) => withQuotes(tx, await tx.scan('messages', range)))
+): Promise<Message[]> {
+  return context.view(async (views) =>
+    views.toMessages(await views.tx.scan('messages', { ...inOrder(chat, sortKey), limit })),
+  )
 }
 
 export async function search(
   context: ClientContext,
   query: string,
-  max: number,
-  signal?: AbortSignal,
+  limit: number,
   chat?: string,
-): Promise<MessageView[]> {
+  signal?: AbortSignal,
+): Promise<Message[]> {
   // Strip long runs of combining marks first, because normalizing them takes quadratic time.
   const fold = (text: string): string =>
     text
@@ -58,89 +63,101 @@ export async function search(
       .normalize('NFKD')
       .replace(/[\u0300-\u036f]/g, '')
       .toLocaleLowerCase()
-  const terms = fold(query).split(/\s+/)
+  const terms = fold(query).split(/\s+/).filter(Boolean)
   const matches = (text: string): boolean => terms.every((word) => text.includes(word))
-  let results: Message[] = []
-  for (let first: [string, number] | undefined = [chat ?? '', 0]; first && !signal?.aborted;) {
-    const range = { first, last: chat ? [chat, Infinity] : undefined, limit: SEARCH_PAGE_SIZE }
-    const page: Message[] = await context.store.read((tx) => tx.scan('messages', range))
+  const byAge = (a: MessageRow, b: MessageRow): number =>
+    b.timestampMs - a.timestampMs || ((a.sortKey ?? '') < (b.sortKey ?? '') ? 1 : -1)
+  let results: MessageRow[] = []
+  for await (const page of terms.length > 0 ? messagePages(context.store, chat) : []) {
+    if (signal?.aborted) break
     results.push(...page.filter(({ content }) => matches(fold(searchableText(content)))))
-    results = results.sort((a, b) => b.timestampMs - a.timestampMs).slice(0, max)
-    const last = page.at(-1)
-    first = last && [last.chat, last.sortKey + 1]
+    results = results.sort(byAge).slice(0, limit)
   }
-  return context.store.read((tx) => withQuotes(tx, results))
+  return context.view((views) => views.toMessages(results))
 }
 
 export async function send(
   context: ClientContext,
   chat: string,
-  draft: Draft | Attachment | string,
-  options: { clearDraft?: boolean },
-): Promise<void> {
-  const normalizedDraft =
-    typeof draft === 'string'
-      ? { type: 'text' as const, text: draft }
-      : draft.type === 'file'
-        ? await readAttachment(draft)
-        : draft
-  await context.updateAndSend(chat, async (tx, account) => {
-    await enqueueMessage(tx, account, chat, normalizedDraft, crypto.randomUUID(), Date.now())
-    if (options.clearDraft)
-      tx.put('chats', { ...(await getOrCreateChat(tx, chat, Date.now())), draft: undefined })
+  content: string | Draft,
+  replyTo?: MessageKey,
+): Promise<Message> {
+  const draft = { ...(await loadDraft(content)), ...(replyTo && { replyTo }) }
+  return context.update(chat, async (tx, account) => {
+    const row = await enqueueMessage(tx, account, chat, draft, crypto.randomUUID(), Date.now())
+    return new Views(tx).toMessage(row)
   })
 }
 
-export function onMessage(
-  context: ClientContext,
-  handler: (message: MessageView) => BotReply | Promise<BotReply>,
-): () => void {
-  const { store } = context
-  const bot = new Bot({
-    store,
-    handler: async (message) => handler(await store.read((tx) => withQuote(tx, message))),
-    write: (chat, fn) => context.updateAndSend(chat, fn),
-  })
-  context.bots.add(bot)
-  void store.read((tx) => tx.scan('chats')).then((chats) => bot.schedule(chats.map(({ id }) => id)))
-  return () => {
-    context.bots.delete(bot)
-    bot.stop()
+/** Reads the file of a draft, which cannot be done inside a transaction. */
+export async function loadDraft(draft: string | Draft): Promise<LoadedDraft> {
+  if (typeof draft === 'string') return { type: 'text', text: draft }
+  if (!DRAFT_TYPES.includes(draft?.type)) throw new InvalidError('expected a string or a draft')
+  if (draft.type !== 'file') return draft
+  const { content, ...attachment } = draft
+  const unreadable = (): never => {
+    throw new InvalidError("the attachment's content is not a readable Blob")
+  }
+  const bytes = new Uint8Array(await (content?.arrayBuffer?.() ?? unreadable()).catch(unreadable))
+  return {
+    ...attachment,
+    name: draft.name ?? content.name,
+    bytes,
+    mimeType: content.type,
   }
 }
 
-export async function resend(context: ClientContext, { chat, sortKey }: Message): Promise<void> {
-  await context.updateAndSend(chat, (tx, account) =>
-    enqueueResend(tx, account, chat, sortKey, crypto.randomUUID(), Date.now()),
+export function resend(context: ClientContext, { chat, localId }: MessageKey): Promise<void> {
+  return context.update(chat, (tx, account) =>
+    enqueueResend(tx, account, chat, localId, crypto.randomUUID(), Date.now()),
   )
 }
 
-export async function deleteLocally(
+export function deleteLocally(
   context: ClientContext,
-  { chat, sortKey }: Pick<Message, 'chat' | 'sortKey'>,
+  { chat, localId }: MessageKey,
 ): Promise<void> {
-  await context.updateAndSend(chat, (tx) => deleteMessage(tx, chat, sortKey))
+  return context.update(chat, (tx) => deleteMessage(tx, chat, localId))
 }
 
-export async function pendingCount(context: ClientContext): Promise<number> {
+export function pendingCount(context: ClientContext): Promise<number> {
   return context.store.read(async (tx) => {
     const [outboxRows, transfers] = [await tx.scan('outbox'), await tx.scan('transfers')]
     return (
       outboxRows.filter(({ statusOf }) => !statusOf).length +
-      transfers.filter(({ type }) => type === 'upload').length
+      transfers.filter(({ type }) => type === 'upload').length +
+      ((await getMetadata(tx, 'unsyncedChats'))?.length ?? 0)
     )
+  })
+}
+
+export async function flush(context: ClientContext, timeoutMs: number): Promise<boolean> {
+  const deadlineMs = performance.now() + timeoutMs
+  while (!context.closed.aborted) {
+    if (!context.account) throw new NotSignedInError()
+    if (context.account.isRemoved) throw new DeviceRemovedError()
+    const event = context.nextEvent(deadlineMs - performance.now())
+    try {
+      if ((await pendingCount(context)) === 0) return true
+      if (performance.now() >= deadlineMs) return false
+      await event.arrival
+    } finally {
+      event.cancel()
+    }
+  }
+  return false
+}
+
+export function dismissFailure(context: ClientContext, id: number): Promise<void> {
+  return context.update(undefined, async (tx) => {
+    const failure = await tx.get('failures', id)
+    tx.delete('failures', id)
+    // The event lets the other tabs hide it too.
+    if (failure) tx.put('chats', await getOrCreateChat(tx, failure.chat))
   })
 }
 
 function searchableText(content: Content): string {
   const hasName = content.type === 'file' && mediaKind(content.file) !== 'voice'
   return hasName ? `${content.text} ${content.file.name}` : getText(content)
-}
-
-async function readAttachment({ content, ...attachment }: Attachment): Promise<FileDraft> {
-  return {
-    ...attachment,
-    bytes: new Uint8Array(await content.arrayBuffer()),
-    mimeType: content.type,
-  }
 }

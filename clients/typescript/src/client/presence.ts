@@ -69,8 +69,11 @@ export class Presence {
     this.#onlineDevices.delete(user)
   }
 
-  forgetAll(): void {
+  /** Returns the users who were online. */
+  forgetAll(): string[] {
+    const users = [...this.#onlineDevices.keys()].filter((user) => this.isOnline(user))
     this.#onlineDevices.clear()
+    return users
   }
 
   #sendIfLeader(isOnline: boolean, to?: string): void {

@@ -1,24 +1,17 @@
 /** Sign-in and sign-out. The methods of `Roost` with the same names document the behavior. */
 
 import { fetchAccount } from '../account_sync.js'
-import { createAccountsClient, ServerError } from '../accounts.js'
+import { createAccountsClient, isDeviceRemovedCode, isFinal } from '../accounts.js'
 import { userIdFromToken } from '../app_ids.js'
-import { addSignInNotice } from '../core/inbox.js'
+import { InvalidError, NotSignedInError, ServerError } from '../core/errors.js'
+import { isAddress } from '../core/ids.js'
+import { addSystemNotice } from '../core/inbox.js'
 import { MIGRATIONS } from '../core/migrations.js'
 import { abandonInFlight } from '../core/outbox.js'
-import { type Account, getMetadata, setMetadata, type WriteTransaction } from '../core/store.js'
-import { isDeviceRemovedCode } from '../reconnect.js'
+import { type Credentials, getMetadata, setMetadata, type WriteTransaction } from '../core/store.js'
+import type { Account, PinRequest } from '../core/types.js'
+import { sha256 } from '../sha256.js'
 import { type ClientContext, isSameDevice } from './context.js'
-
-/** A pending phone verification, returned by `requestPin` and passed to `signUp`. */
-export interface PinRequest {
-  /** The user id that the phone number maps to. */
-  user: string
-  /** Random bytes that tie the PIN to this request. */
-  secret: Uint8Array
-  /** The PIN itself, if the server is a development cluster started with `roost dev`. */
-  developmentPin?: string
-}
 
 /** Timeout for removing the device from its account on sign-out. */
 const SIGN_OUT_TIMEOUT_MS = 5_000
@@ -40,10 +33,11 @@ export async function signUp(
   context: ClientContext,
   request: PinRequest,
   pin: string,
-  deviceName: string,
+  name: string,
   lock: string,
 ): Promise<Account> {
   const key = await pendingDeviceKey(context, request.user)
+  const deviceName = toDeviceName(name)
   const { device } = await context.accounts.verifyPin({ ...request, pin, deviceName, key, lock })
   return completeSignIn(context, { user: request.user, device, key, deviceName })
 }
@@ -52,11 +46,12 @@ export async function linkDevice(
   context: ClientContext,
   phone: string,
   code: string,
-  deviceName: string,
+  name: string,
   country: string,
 ): Promise<Account> {
   const user = phone.replace(/\s/g, '')
   const key = await pendingDeviceKey(context, user)
+  const deviceName = toDeviceName(name)
   const { device, user: id } = await context.accounts.linkDevice({
     user,
     code,
@@ -74,30 +69,53 @@ export async function signInWithToken(
 ): Promise<Account> {
   const user = userIdFromToken(token)
   const accountOrKey = await context.store.write((tx) =>
-    getAccountOrPendingKey(tx, user, context.isRemoved ? context.account : undefined),
+    getAccountOrPendingKey(tx, user, context.account?.isRemoved ? context.credentials : undefined),
   )
-  if (!(accountOrKey instanceof Uint8Array)) {
-    context.setAccount(accountOrKey)
-    return accountOrKey
-  }
+  if (!(accountOrKey instanceof Uint8Array)) return loadAccount(context)
   const key = accountOrKey
-  const deviceName = `${name}-${await deviceNameSuffix(key)}`
+  const deviceName = `${toDeviceName(name)}-${await deviceNameSuffix(key)}`
   const response = await context.accounts.tokenLogin({ token, deviceName, key })
-  if (response.user !== user) throw new Error(WRONG_USER_MESSAGE)
+  if (response.user !== user) throw new InvalidError(WRONG_USER_MESSAGE)
   return completeSignIn(context, { user, device: response.device, key, deviceName })
 }
 
 export async function signOut(context: ClientContext): Promise<boolean> {
-  const isRemoved =
-    !context.account || context.isRemoved || (await removeDevice(context, context.account))
-  await context.store.clear()
-  context.setAccount(undefined)
-  context.election.broadcast({ type: 'account' })
-  return isRemoved
+  await context.readAccount().catch(console.warn)
+  const { credentials } = context
+  if (!credentials || context.account?.isRemoved || (await removeDevice(context, credentials)))
+    return context.wipe(credentials).then(() => true)
+  const { user, device, key } = credentials
+  await context.wipe(credentials, { user, device, keyHash: await sha256(key) })
+  return false
+}
+
+/** Makes the oldest sign-out known to the server. Returns false if there is none. */
+export async function completeSignOut({ store, accounts }: ClientContext): Promise<boolean> {
+  const [first] = (await store.read((tx) => getMetadata(tx, 'signOuts'))) ?? []
+  if (!first) return false
+  await accounts
+    .signOut(first)
+    .catch((error) => (isFinal(error) ? undefined : Promise.reject(error)))
+  await store.write(async (tx) => {
+    const all = (await getMetadata(tx, 'signOuts')) ?? []
+    setMetadata(
+      tx,
+      'signOuts',
+      all.filter(({ keyHash }) => keyHash.join() !== first.keyHash.join()),
+    )
+  })
+  return true
+}
+
+/** Converts a name such as "Ann's phone" to the alphabet that the server accepts for devices. */
+export function toDeviceName(name: string): string {
+  const words = name.split(/[^\w.]+/).filter(Boolean)
+  // This leaves room for a suffix.
+  return words.join('-').replace(/^\.+/, '').slice(0, 56) || 'device'
 }
 
 /** Removes this device from its account. Returns whether the server confirmed that. */
-async function removeDevice(context: ClientContext, { device }: Account): Promise<boolean> {
+async function removeDevice(context: ClientContext, { device }: Credentials): Promise<boolean> {
   const signal = AbortSignal.timeout(SIGN_OUT_TIMEOUT_MS)
   try {
     await context.accounts.removeDevice({ device }, { signal })
@@ -120,19 +138,21 @@ async function pendingDeviceKey(
     // A store must not be reused for another account, because its cursor would acknowledge
     // messages that the new account has not received.
     const account = await getMetadata(tx, 'account')
-    if (account && !(context.isRemoved && isSameDevice(account, context.account)))
-      throw new Error('this device is already signed in: sign out first')
-    if (account && account.user !== user) throw new Error(WRONG_USER_MESSAGE)
+    if (account && !(context.account?.isRemoved && isSameDevice(account, context.credentials)))
+      throw new InvalidError('this device is already signed in: sign out first')
+    // Only the server can normalize a number. `completeSignIn` then checks the result.
+    if (account && isAddress(user) && account.user !== user)
+      throw new InvalidError(WRONG_USER_MESSAGE)
     return getOrCreatePendingKey(tx, user)
   })
 }
 
-async function completeSignIn(context: ClientContext, account: Account): Promise<Account> {
-  const { store, nodes } = context.options
+async function completeSignIn(context: ClientContext, account: Credentials): Promise<Account> {
+  const { store, options } = context
   await store.write(async (tx) => {
     const previousAccount = await getMetadata(tx, 'account')
     if (previousAccount && previousAccount.user !== account.user)
-      throw new Error(WRONG_USER_MESSAGE)
+      throw new InvalidError(WRONG_USER_MESSAGE)
     if (previousAccount && !isSameDevice(previousAccount, account))
       await resetDeviceState(tx, previousAccount)
     setMetadata(tx, 'account', account)
@@ -141,11 +161,16 @@ async function completeSignIn(context: ClientContext, account: Account): Promise
     setMetadata(tx, 'accountFetch', Math.random())
   })
   // Without this, contacts would at first appear as strangers. The leader tab retries a failure.
-  const accounts = createAccountsClient(nodes, () => account)
-  await fetchAccount({ store, accounts, onChanged: () => {} }).catch(console.warn)
-  context.setAccount(account)
+  const accounts = createAccountsClient(options.nodes, () => account, context.closed)
+  await fetchAccount({ store, accounts }).catch(console.warn)
   context.election.broadcast({ type: 'account' })
-  return account
+  return loadAccount(context)
+}
+
+async function loadAccount(context: ClientContext): Promise<Account> {
+  await context.readAccount()
+  if (!context.account) throw new NotSignedInError()
+  return context.account
 }
 
 /**
@@ -155,17 +180,17 @@ async function completeSignIn(context: ClientContext, account: Account): Promise
 async function getAccountOrPendingKey(
   tx: WriteTransaction,
   user: string,
-  removedDevice?: Account,
-): Promise<Account | Uint8Array<ArrayBuffer>> {
+  removedDevice?: Credentials,
+): Promise<Credentials | Uint8Array<ArrayBuffer>> {
   const account = await getMetadata(tx, 'account')
-  if (account && account.user !== user) throw new Error(WRONG_USER_MESSAGE)
+  if (account && account.user !== user) throw new InvalidError(WRONG_USER_MESSAGE)
   return account && !isSameDevice(account, removedDevice)
     ? account
     : getOrCreatePendingKey(tx, user)
 }
 
 /** Clears the removed device's state. The next device has its own position in the queue. */
-async function resetDeviceState(tx: WriteTransaction, removedDevice: Account): Promise<void> {
+async function resetDeviceState(tx: WriteTransaction, removedDevice: Credentials): Promise<void> {
   const cursor = await getMetadata(tx, 'cursor')
   if (cursor) setMetadata(tx, 'previousCursor', cursor)
   for (const name of ['cursor', 'seqsBeforeGaps', 'isRemoved', 'firstSessionMs'])
@@ -173,7 +198,11 @@ async function resetDeviceState(tx: WriteTransaction, removedDevice: Account): P
   for (const { id } of await tx.scan('historyTransfers')) tx.delete('historyTransfers', id)
   for (const { seq } of await tx.scan('historySignals')) tx.delete('historySignals', seq)
   await abandonInFlight(tx, removedDevice)
-  await addSignInNotice(tx, Date.now())
+  await addSystemNotice(
+    tx,
+    { type: 'accountChanged', change: 'signedInAgain', device: '' },
+    Date.now(),
+  )
 }
 
 async function getOrCreatePendingKey(
@@ -191,7 +220,7 @@ async function getOrCreatePendingKey(
  * name.
  */
 async function deviceNameSuffix(key: Uint8Array<ArrayBuffer>): Promise<string> {
-  return new DataView(await crypto.subtle.digest('SHA-256', key)).getUint32(0).toString(36)
+  return new DataView((await sha256(key)).buffer).getUint32(0).toString(36)
 }
 
 function randomBytes(length: number): Uint8Array<ArrayBuffer> {

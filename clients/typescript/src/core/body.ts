@@ -25,7 +25,8 @@ import {
 import { type Body, parseContent, validDimensions } from './content.js'
 import { IMAGE_TYPES, safeThumbnail } from './image_headers.js'
 import { type OutgoingMessage, toWire } from './session.js'
-import type { Content, FileInfo, OutboxRow } from './store.js'
+import type { OutboxRow } from './store.js'
+import type { Content, FileMetadata } from './types.js'
 
 /** Converts an outbox row to the message that the session sends. */
 export function toOutgoing({ original: _, relatesTo, ...message }: OutboxRow): OutgoingMessage {
@@ -36,13 +37,13 @@ export function toOutgoing({ original: _, relatesTo, ...message }: OutboxRow): O
   }
 }
 
-/** Returns the stored form of a body from `owner`, or `undefined` if it is not displayed. */
-export function toContent(body: Body, owner: string): Content | undefined {
+/** Returns the stored form of a body, or `undefined` if it is not displayed. */
+export function toContent(body: Body): Content | undefined {
   switch (body.type) {
     case 'text':
       return body
     case 'file':
-      return { type: 'file', file: toFileInfo(body.file, owner), text: body.file.caption }
+      return { type: 'file', file: toFileMetadata(body.file), text: body.file.caption }
     case 'custom': {
       const { type: customType, payload, text } = body.custom
       return { type: 'custom', customType, payload, text }
@@ -67,7 +68,7 @@ export function encodeBody(content: Content): { kind: Kind; body: Uint8Array } {
 /**
  * Returns outgoing content as its recipients will see it.
  *
- * @throws {@link InvalidContentError} if the server would reject it.
+ * @throws {@link InvalidError} if the server would reject it.
  */
 export function validateContent(content: Content): Content {
   const { kind, body } = encodeBody(content)
@@ -119,7 +120,7 @@ export const isImage = ({ mimeType }: { mimeType: string }): boolean =>
 export function mediaKind({
   mimeType,
   waveform,
-}: Pick<FileInfo, 'mimeType' | 'waveform'>): 'voice' | 'audio' | 'video' | undefined {
+}: Pick<FileMetadata, 'mimeType' | 'waveform'>): 'voice' | 'audio' | 'video' | undefined {
   // A browser would open `video/mp4,text/html` or `audio/x+xml` as a document.
   const type = /^(audio|video)\/[\w.-]+(; ?codecs=[\w.]+)?$/.exec(mimeType)?.[1]
   if (type === 'audio') return waveform ? 'voice' : 'audio'
@@ -148,12 +149,19 @@ export function tryDecode<Schema extends DescMessage>(
 const copyBytes = (bytes: Uint8Array): Uint8Array | undefined =>
   bytes.length > 0 ? new Uint8Array(bytes) : undefined
 
-function toFileInfo(
-  { id, name, type, size, digest, thumbnail, width, height, durationMs, waveform }: File,
-  owner: string,
-): FileInfo {
+function toFileMetadata({
+  id,
+  name,
+  type,
+  size,
+  digest,
+  thumbnail,
+  width,
+  height,
+  durationMs,
+  waveform,
+}: File): FileMetadata {
   const file = {
-    owner,
     id,
     name,
     mimeType: type,

@@ -5,29 +5,26 @@
 
 import type { MessageInitShape } from '@bufbuild/protobuf'
 import type { ChatState, ChatStateSchema } from '../gen/roost/v1/messaging_pb.js'
-import { deleteMessage, getOrCreateChat, newestFirst } from './messages.js'
+import { isAddress, isGroup } from './ids.js'
+import { deleteMessage, getOrCreateChat } from './messages.js'
 import { covers, fromWire, toWire } from './session.js'
 import {
-  type Chat,
+  type ChatRow,
   type Flag,
   getMetadata,
-  isGroup,
-  type Message,
+  type MessageRow,
   type SharedState,
-  SYSTEM_CHAT,
   setMetadata,
   updateProfile,
   type WriteTransaction,
 } from './store.js'
+import { downloadWithheld } from './transfer_state.js'
 
 const FLAGS = ['pinned', 'muted', 'archived', 'accepted', 'deleted'] as const
 /** Number of messages that one transaction examines when a chat is cleared. */
 const CLEAR_STEP_SIZE = 500
 /** Tolerated difference between the clocks of the user's devices. */
 const CLOCK_SKEW_MARGIN_MS = 300_000
-
-/** The acceptance that follows from an action on another device. Any explicit choice replaces it. */
-export const INFERRED_ACCEPTANCE: SharedState = { accepted: { isSet: true, changedMs: 0 } }
 
 /** Returns a flag that replaces `old` in a merge. `nowMs` is this device's time, which may be wrong. */
 export async function flagAfter(
@@ -55,37 +52,53 @@ export function newerFields(state: SharedState = {}, other: SharedState = {}): S
 /** Merges a state that the server may not have yet. The caller stores `chat`. */
 export async function changeState(
   tx: WriteTransaction,
-  chat: Chat,
+  chat: ChatRow,
   state: SharedState,
 ): Promise<void> {
-  if ((await mergeState(tx, chat, state)) && chat.id !== SYSTEM_CHAT)
+  if ((await mergeState(tx, chat, state)) && isAddress(chat.id))
     await addPending(tx, 'unsyncedChats', chat.id)
 }
 
-/** Merges states from the server, and returns the ids of their chats. */
-export async function applyStates(tx: WriteTransaction, states: ChatState[]): Promise<string[]> {
+/** Merges states from the server. */
+export async function applyStates(tx: WriteTransaction, states: ChatState[]): Promise<void> {
   for (const state of states) {
-    const id = state.chat
-    const chat = (await tx.get('chats', id)) ?? { id, timestampMs: 0, unread: 0, isHidden: true }
+    const chat = await getOrCreateChat(tx, state.chat)
     if (await mergeState(tx, chat, fromWireState(state))) tx.put('chats', chat)
   }
-  return states.map(({ chat }) => chat)
 }
 
 /** Records that the user wants a chat's messages. The caller stores `chat`. */
-export async function acceptChat(tx: WriteTransaction, chat: Chat, nowMs: number): Promise<void> {
-  if (!isGroup(chat.id)) {
-    const accepted = chat.state?.accepted
-    // The profile also changes when an XMPP client removes the contact.
-    if (!(accepted?.isSet && (await tx.get('profiles', chat.id))?.isContact))
-      await changeState(tx, chat, { accepted: await flagAfter(tx, accepted, true, nowMs) })
-  } else if (chat.isMessageRequest) {
-    // The server learns from a read mark that a group was accepted, even if there is nothing to
-    // read.
-    chat.lastIncoming ??= { sortKey: 1, queuePosition: { incarnation: 0, seq: 0 } }
-    chat.readUpTo = undefined
-    chat.isAcceptancePending = true
-  }
+export async function acceptChat(
+  tx: WriteTransaction,
+  chat: ChatRow,
+  nowMs: number,
+): Promise<void> {
+  const accepted = chat.state?.accepted
+  // The profile also changes when an XMPP client removes the contact.
+  if (!isGroup(chat.id) && !(accepted?.isSet && (await tx.get('profiles', chat.id))?.isContact))
+    await changeState(tx, chat, { accepted: await flagAfter(tx, accepted, true, nowMs) })
+  await endRequest(tx, chat)
+}
+
+/**
+ * Like `acceptChat`, for an action on another device. It does not undo the removal of a contact,
+ * which may be newer.
+ */
+export async function inferAcceptance(tx: WriteTransaction, chat: ChatRow): Promise<void> {
+  if (!isGroup(chat.id)) await changeState(tx, chat, { accepted: { isSet: true, changedMs: 0 } })
+  await endRequest(tx, chat)
+}
+
+/** Makes a message request an ordinary chat. The caller stores `chat`. */
+export async function endRequest(tx: WriteTransaction, chat: ChatRow): Promise<void> {
+  const wasRequest = chat.isMessageRequest
+  chat.isMessageRequest = false
+  if (!wasRequest) return
+  // The server learns from a read mark that a group was accepted, even if there is nothing to read.
+  if (isGroup(chat.id)) chat.readPosition ??= { queuePosition: { incarnation: 0, seq: 0 } }
+  // The marks so far were private.
+  chat.needsReadMark = chat.readPosition !== undefined
+  await downloadWithheld(tx, chat)
 }
 
 /** Records that the user has cleared or deleted a chat, so that the other devices follow. */
@@ -95,7 +108,7 @@ export async function markCleared(
   isDeletion: boolean,
   nowMs: number,
 ): Promise<void> {
-  const chat = await getOrCreateChat(tx, id, nowMs)
+  const chat = await getOrCreateChat(tx, id)
   const { deleted, pinned, archived } = chat.state ?? {}
   await changeState(tx, chat, {
     deleted: await flagAfter(tx, deleted, isDeletion, nowMs),
@@ -107,15 +120,16 @@ export async function markCleared(
     // Both are the server's times. This device's clock could cover future messages.
     clearedSentMs: Math.max(chat.lastSentMs ?? 0, (await getMetadata(tx, 'firstSessionMs')) ?? 0),
   })
+  chat.timestampMs ||= nowMs
   tx.put('chats', isDeletion ? { ...chat, draft: undefined } : chat)
 }
 
 /** Whether the user has cleared the chat, on any device, after this message. */
-export function hasCleared({ state = {} }: Chat, message: Message): boolean {
+export function hasCleared({ state = {} }: ChatRow, message: MessageRow): boolean {
   const { deleted, clearedEntries, clearedSentMs = 0 } = state
   if (!deleted) return false
   if (message.isOwn) return !!message.messageRef && (message.sentAtMs ?? Infinity) <= clearedSentMs
-  const position = message.queuePosition ?? message.noticePosition
+  const position = message.queuePosition
   // After a restore, a new message can have a lower position than an old one.
   return (
     !!(position && clearedEntries && covers(clearedEntries, position)) &&
@@ -124,13 +138,13 @@ export function hasCleared({ state = {} }: Chat, message: Message): boolean {
 }
 
 /** Schedules the deletion of a chat's cleared messages. The caller stores `chat`. */
-export async function scheduleClearing(tx: WriteTransaction, chat: Chat): Promise<void> {
+export async function scheduleClearing(tx: WriteTransaction, chat: ChatRow): Promise<void> {
   chat.clearingFrom = 0
   await addPending(tx, 'clearingChats', chat.id)
 }
 
 /**
- * Deletes a bounded number of a chat's messages, oldest first, up to the sort key `upTo`. Returns
+ * Deletes a bounded number of a chat's messages, oldest first, up to the local id `upTo`. Returns
  * true once none of them remain.
  */
 export async function clearChatStep(
@@ -139,23 +153,23 @@ export async function clearChatStep(
   upTo: number,
 ): Promise<boolean> {
   const page = await tx.scan('messages', { first: [id], last: [id, upTo], limit: CLEAR_STEP_SIZE })
-  await deleteMessages(tx, id, page)
+  for (const { localId } of page) await deleteMessage(tx, id, localId)
   return page.length < CLEAR_STEP_SIZE
 }
 
-/** Deletes some of the messages that another device has cleared. Returns their chat, if any. */
-export async function continueClearing(tx: WriteTransaction): Promise<string | undefined> {
+/** Deletes some of the messages that another device has cleared. Returns false if none remain. */
+export async function continueClearing(tx: WriteTransaction): Promise<boolean> {
   const [id, ...others] = (await getMetadata(tx, 'clearingChats')) ?? []
   const chat = id === undefined ? undefined : await tx.get('chats', id)
-  if (!chat) return undefined
+  if (!chat) return false
   const range = { first: [chat.id, chat.clearingFrom ?? 0], last: [chat.id, Infinity] }
   const page = await tx.scan('messages', { ...range, limit: CLEAR_STEP_SIZE })
   const last = page[CLEAR_STEP_SIZE - 1]
-  tx.put('chats', { ...chat, clearingFrom: last && last.sortKey + 1 })
+  tx.put('chats', { ...chat, clearingFrom: last && last.localId + 1 })
   if (!last) setMetadata(tx, 'clearingChats', others)
-  const cleared = page.filter((message) => hasCleared(chat, message))
-  await deleteMessages(tx, chat.id, cleared)
-  return id
+  for (const message of page)
+    if (hasCleared(chat, message)) await deleteMessage(tx, chat.id, message.localId)
+  return true
 }
 
 export function fromWireState(wire: ChatState | undefined): SharedState {
@@ -169,7 +183,7 @@ export function fromWireState(wire: ChatState | undefined): SharedState {
   return state
 }
 
-export function toWireState({ id, state = {} }: Chat): MessageInitShape<typeof ChatStateSchema> {
+export function toWireState({ id, state = {} }: ChatRow): MessageInitShape<typeof ChatStateSchema> {
   const flags = FLAGS.map((name) => {
     const flag = state[name]
     return [name, flag && { isSet: flag.isSet, changedMs: BigInt(flag.changedMs) }]
@@ -183,22 +197,19 @@ export function toWireState({ id, state = {} }: Chat): MessageInitShape<typeof C
 }
 
 /** Merges a state and updates what follows from it. Returns whether anything was new. */
-async function mergeState(tx: WriteTransaction, chat: Chat, other: SharedState): Promise<boolean> {
+async function mergeState(
+  tx: WriteTransaction,
+  chat: ChatRow,
+  other: SharedState,
+): Promise<boolean> {
   const newer = newerFields(chat.state, other)
   if (Object.keys(newer).length === 0) return false
   chat.state = { ...chat.state, ...newer }
-  if (newer.pinned) chat.isPinned = newer.pinned.isSet
-  if (newer.muted) chat.isMuted = newer.muted.isSet
-  if (newer.archived) chat.isArchived = newer.archived.isSet
   if (newer.accepted && !isGroup(chat.id)) {
-    chat.isMessageRequest = false
     await updateProfile(tx, chat.id, { isContact: newer.accepted.isSet })
+    await endRequest(tx, chat)
   }
-  if (newer.deleted || newer.clearedEntries || newer.clearedSentMs) {
-    chat.emptiedAs = chat.state.deleted?.isSet ? 'deleted' : 'cleared'
-    chat.isHidden &&= chat.emptiedAs === 'deleted'
-    await scheduleClearing(tx, chat)
-  }
+  if (newer.deleted || newer.clearedEntries || newer.clearedSentMs) await scheduleClearing(tx, chat)
   return true
 }
 
@@ -209,19 +220,4 @@ async function addPending(
 ): Promise<void> {
   const ids = (await getMetadata(tx, list)) ?? []
   if (!ids.includes(id)) setMetadata(tx, list, [...ids, id])
-}
-
-async function deleteMessages(tx: WriteTransaction, id: string, page: Message[]): Promise<void> {
-  for (const { sortKey } of page) await deleteMessage(tx, id, sortKey)
-  const chat = await tx.get('chats', id)
-  if (!chat || page.length === 0) return
-  let unread = 0
-  for await (const { isOwn, messageRef } of newestFirst(tx, id)) {
-    if (unread === chat.unread) break
-    if (!isOwn && messageRef) unread += 1
-  }
-  // Messages that were deleted unread must not be reported as read.
-  if (chat.unread > 0 && unread === 0) chat.readUpTo = chat.lastIncoming?.sortKey
-  // An empty group would otherwise look like one that the user has never accepted.
-  tx.put('chats', { ...chat, unread, isMessageRequest: chat.isMessageRequest ?? false })
 }

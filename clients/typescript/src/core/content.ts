@@ -17,6 +17,7 @@ import {
   Relation,
   StanzaSchema,
 } from '../gen/roost/v1/messaging_pb.js'
+import { InvalidError } from './errors.js'
 import { fromWire } from './session.js'
 import type { RelatesTo } from './store.js'
 
@@ -46,11 +47,6 @@ export type Meaning =
   | { type: 'post'; body: Body; replyTo?: RelatesTo }
   | { type: 'revision'; target: RelatesTo; text: string }
   | { type: 'superseded' }
-
-/** Thrown when a draft violates a rule of the protocol, such as a limit on the length of a field. */
-export class InvalidContentError extends Error {
-  override name = 'InvalidContentError'
-}
 
 /** Returns the meaning of a received message. An invalid one is `unsupported`. */
 export function meaningOf({ kind, body, relatesTo, isRedacted, isHidden }: Envelope): Meaning {
@@ -144,12 +140,12 @@ function parseBody(kind: Kind, bytes: Uint8Array): Body {
       return text ? { type: 'text', text } : { type: 'data' }
     }
     default:
-      throw new InvalidContentError('unknown kind')
+      throw new InvalidError('unknown kind')
   }
 }
 
 function check(condition: unknown, rule: string): asserts condition {
-  if (!condition) throw new InvalidContentError(rule)
+  if (!condition) throw new InvalidError(rule)
 }
 
 const byteLength = (text: string): number => getTextEncoding().encodeUtf8(text).length

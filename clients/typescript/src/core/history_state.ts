@@ -4,18 +4,21 @@
  */
 
 import { type Envelope, Kind } from '../gen/roost/v1/messaging_pb.js'
-import type { HistoryTransfer, HistoryTransferRow } from './history_rows.js'
+import type { HistoryTransferRow } from './history_rows.js'
 import type { ReadTransaction } from './store.js'
 
 /** Prefix of the ids of the messages that carry a `Signal`. */
 export const SIGNAL_ID_PREFIX = 'history-'
+
+/** Minimum length of an archive's passphrase. Anyone who has the file can guess without limit. */
+export const PASSPHRASE_LENGTH_MIN = 12
 
 /** Whether a queue entry is a signal from one of the user's own devices. */
 export const isHistorySignal = ({ kind, id, from, to, group }: Envelope, me: string): boolean =>
   kind === Kind.DATA && id.startsWith(SIGNAL_ID_PREFIX) && from === me && !to && !group
 
 /** Whether a transfer has not reached a final state. */
-export const isActive = ({ state }: HistoryTransfer): boolean =>
+export const isActive = ({ state }: HistoryTransferRow): boolean =>
   state !== 'done' && state !== 'canceled' && state !== 'failed'
 
 /** Requests from different devices within this time are flagged. */

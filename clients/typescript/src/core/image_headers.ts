@@ -5,6 +5,7 @@
  */
 
 import { imageDimensionsFromData } from 'image-dimensions'
+import type { FileMetadata } from './types.js'
 
 /**
  * Maximum pixel count of a displayed image, and of a thumbnail or avatar. A decoded pixel takes 4
@@ -48,6 +49,16 @@ export function safeThumbnail(bytes: Uint8Array): Uint8Array | undefined {
     (type === 'image/png' && hasChunk(bytes, 'acTL')) ||
     (type === 'image/webp' && hasChunk(bytes, 'ANIM'))
   return type && !isAnimated ? new Uint8Array(bytes) : undefined
+}
+
+/**
+ * Corrects the type and extension that a sender has declared, given the file's bytes. It is an image
+ * if, and only if, they are safe to decode.
+ */
+export function judgeFile(file: FileMetadata, bytes: Uint8Array): FileMetadata {
+  const type = readImageHeader(bytes, PIXELS_MAX.image)?.type
+  if (type) return { ...file, mimeType: type, name: imageName(file.name, type) }
+  return /image\//i.test(file.mimeType) ? { ...file, mimeType: 'application/octet-stream' } : file
 }
 
 /**

@@ -18,42 +18,41 @@ import {
   type UndeliveredNotice,
 } from '../gen/roost/v1/messaging_pb.js'
 import { toContent, tryDecode } from './body.js'
-import { applyStates, changeState, hasCleared, INFERRED_ACCEPTANCE } from './chat_state.js'
+import { applyStates, changeState, hasCleared, inferAcceptance } from './chat_state.js'
 import { meaningOf } from './content.js'
+import { fetchIfNew, observeAuthor } from './fetches.js'
+import { applyGroupNotice, recordLastRemoval, toGroupChange } from './groups.js'
 import { hasHistoryWork, isHistorySignal } from './history_state.js'
+import { isGroup, isServiceAccount, needsConsent, SYSTEM_CHAT } from './ids.js'
 import {
   findReferenced,
   getOrCreateChat,
   handleRevision,
   indexMessageRef,
   newestFirst,
-  nextSortKey,
+  nextLocalId,
 } from './messages.js'
-import { markAmbiguousNames } from './names.js'
+import { toOrder } from './order.js'
 import { resolveStatus } from './receipts.js'
 import { JUMP_SEQS_MIN, MODERATOR } from './revisions.js'
-import { type Cursor, covers, fromWire } from './session.js'
+import { covers, fromWire } from './session.js'
 import {
-  type Account,
-  type AccountChange,
-  type Chat,
-  type Content,
-  type GroupChange,
+  type ChatRow,
+  type Credentials,
   getMetadata,
-  isGroup,
-  isServiceAccount,
-  type Message,
+  type MessageRow,
   NOTICE_SIDE,
-  needsConsent,
+  observePuts,
   PRESENCE_HIDDEN,
   PRIMARY_KEYS,
   type RelatesTo,
-  SYSTEM_CHAT,
   setMetadata,
   updateProfile,
   type WriteTransaction,
 } from './store.js'
 import { applyReupload, deleteFile, maybeAutoDownload } from './transfer_state.js'
+import type { AccountChange, Content, Cursor, MessageKey } from './types.js'
+import { applyReadElsewhere, updateAlerts } from './unread.js'
 
 /**
  * Maximum number of messages to scan for the one that an undelivered notice refers to. The notice
@@ -61,14 +60,9 @@ import { applyReupload, deleteFile, maybeAutoDownload } from './transfer_state.j
  * about a reaction does not match any stored message.
  */
 const UNDELIVERED_SCAN_MAX = 2_000
-/** Maximum length of `Send.excluded`. */
-const REMOVALS_MAX = 1_024
 /** Maximum number of jumps that a device remembers. */
 const JUMPS_MAX = 16
-/**
- * A new message triggers a refetch of its author's profile if the cached one is older than this.
- */
-const AUTHOR_PROFILE_AGE_MAX_MS = 60_000
+const START: Cursor = { incarnation: 0, seq: 0 }
 /** The notices that concern a chat rather than the account. */
 const CHAT_NOTICES: Notice['notice']['case'][] = [
   'groupChanged',
@@ -79,21 +73,25 @@ const CHAT_NOTICES: Notice['notice']['case'][] = [
 
 export interface AppliedEntries {
   cursor: Cursor
-  /** Ids of the chats that changed. */
-  chats: string[]
-  /** Chats whose read mark must be resent because messages were redelivered. */
-  staleReadMarks: Set<string>
+  /** The new messages from other users, without history. */
+  arrivals: MessageKey[]
+  /** The chats whose read marks the entries may have made due. */
+  readChats: Set<string>
 }
 
 /** Stores queue entries together with the new cursor. */
 export async function applyEntries(
-  tx: WriteTransaction,
-  account: Account,
+  transaction: WriteTransaction,
+  account: Credentials,
   frame: Entries,
   nowMs: number,
 ): Promise<AppliedEntries> {
-  const chats: string[] = []
-  const staleReadMarks = new Set<string>()
+  const arrivals: MessageKey[] = []
+  const readChats = new Set<string>()
+  // A duplicate moves a read mark, and an acceptance on another device makes one public.
+  const tx = observePuts(transaction, (table, row) => {
+    if (table === 'chats' && (row as ChatRow).needsReadMark) readChats.add((row as ChatRow).id)
+  })
   const incarnation = Number(frame.incarnation)
   const storedCursor = await getMetadata(tx, 'cursor')
   const oldCursor = storedCursor?.incarnation === incarnation ? storedCursor : undefined
@@ -104,30 +102,21 @@ export async function applyEntries(
   for (const { seq, envelope } of frame.entries) {
     if (seq <= lastSeq) continue
     lastSeq = Number(seq)
-    if (lastSeq <= alreadyStoredSeq) continue
-    const chat =
-      envelope &&
-      (await new EntryHandler(
-        tx,
-        account,
-        envelope,
-        { incarnation, seq: lastSeq },
-        nowMs,
-        staleReadMarks,
-        seq <= frame.historySeq,
-      ).apply())
-    chats.push(...[chat ?? []].flat())
+    if (lastSeq <= alreadyStoredSeq || !envelope) continue
+    const position = { incarnation, seq: lastSeq }
+    const isHistory = seq <= frame.historySeq
+    await new EntryHandler(tx, account, envelope, position, nowMs, arrivals, isHistory).apply()
   }
   for (const range of frame.skipped) lastSeq = Math.max(lastSeq, Number(range.last))
   for (const gap of findGaps(frame, Math.max(oldCursor?.seq ?? 0, alreadyStoredSeq))) {
     const isJump = gap.last - gap.first >= JUMP_SEQS_MIN
     await markContactsStale(tx, isJump)
     setMetadata(tx, 'accountFetch', Math.random())
-    chats.push(await addGapNotice(tx, isJump, nowMs))
+    await addGapNotice(tx, isJump, nowMs)
   }
   const cursor = { incarnation, seq: lastSeq }
   await storeCursor(tx, oldCursor, cursor)
-  return { cursor, chats, staleReadMarks }
+  return { cursor, arrivals, readChats }
 }
 
 /**
@@ -148,16 +137,12 @@ export async function storeCursor(
   )
 }
 
-/** Stores the server's contact entry for another user, and returns that user's id. */
+/** Stores the server's contact entry for another user. */
 export async function storeContact(
   tx: WriteTransaction,
   { user, name, isSubscribed, isPendingOut, isSubscriber, isPendingIn, isListed, groups }: Contact,
-): Promise<string> {
-  const { isStale: _, ...profile } = (await tx.get('profiles', user)) ?? {
-    id: user,
-    name: '',
-    fetchedAtMs: 0,
-  }
+): Promise<void> {
+  const { isStale: _, ...profile } = (await tx.get('profiles', user)) ?? { id: user, name: '' }
   const wasSubscriber = profile.isSubscriber !== undefined || groups.includes(PRESENCE_HIDDEN)
   tx.put('profiles', {
     ...profile,
@@ -168,7 +153,7 @@ export async function storeContact(
     isPendingIn,
     isSubscriber: isSubscriber || wasSubscriber ? isSubscriber : undefined,
   })
-  return user
+  if (isListed) await fetchIfNew(tx, user)
 }
 
 /**
@@ -187,18 +172,18 @@ async function markContactsStale(tx: WriteTransaction, isJump: boolean): Promise
   }
 }
 
-/** Applies one queue entry to the store. Methods return the id of the chat that changed. */
+/** Applies one queue entry to the store. */
 class EntryHandler {
   readonly #isOwn: boolean
   readonly #timestampMs: number
 
   constructor(
     private readonly tx: WriteTransaction,
-    private readonly account: Account,
+    private readonly account: Credentials,
     private readonly envelope: Envelope,
     private readonly queuePosition: Cursor,
     private readonly nowMs: number,
-    private readonly staleReadMarks: Set<string>,
+    private readonly arrivals: MessageKey[],
     /** Whether other devices had received the entry before this device was added. */
     private readonly isHistory: boolean,
   ) {
@@ -207,38 +192,37 @@ class EntryHandler {
     this.#timestampMs = Math.min(Number(envelope.sentAtMs) || nowMs, nowMs)
   }
 
-  async apply(): Promise<string | string[] | undefined> {
-    const { kind, group, to, from, device } = this.envelope
+  async apply(): Promise<void> {
+    const { kind, group, to, from, device, messageRef } = this.envelope
     // A message to oneself is also delivered to the device that sent it.
-    if (this.#isOwn && device === this.account.device) return undefined
+    if (this.#isOwn && device === this.account.device) return
     if (needsConsent(group)) await this.#observeGroup(group)
     if (kind === Kind.NOTICE) return this.#handleNotice()
     if (!this.isHistory && isHistorySignal(this.envelope, this.account.user))
       return this.#storeHistorySignal(device, new Uint8Array(this.envelope.body))
     const chat = group || to || from
-    const { messageRef } = this.envelope
-    return chat && messageRef ? this.#handleMessage(chat, fromWire(messageRef)) : undefined
+    if (chat && messageRef) await this.#handleMessage(chat, fromWire(messageRef))
   }
 
   /** Records the incarnation of the group that the entry comes from. */
   async #observeGroup(id: string): Promise<void> {
     const incarnation = Number(this.envelope.messageRef?.incarnation ?? 0)
-    const chat = await getOrCreateChat(this.tx, id, this.nowMs)
+    const chat = await getOrCreateChat(this.tx, id)
     if (!incarnation || chat.incarnation === incarnation) return
-    const recreatedAt = chat.incarnation && nextSortKey(chat, 0)
+    const recreatedAt = chat.incarnation && chat.localIdMax
     this.tx.put('chats', { ...chat, incarnation, recreatedAt })
   }
 
-  #storeHistorySignal(device: number, body?: Uint8Array): undefined {
+  #storeHistorySignal(device: number, body?: Uint8Array): void {
     this.tx.put('historySignals', { seq: this.queuePosition.seq, device, body })
   }
 
-  async #handleMessage(chat: string, messageRef: Cursor): Promise<string | undefined> {
+  async #handleMessage(chat: string, messageRef: Cursor): Promise<void> {
     const by = this.envelope.isModeration ? MODERATOR : this.envelope.from
     const meaning = meaningOf(this.envelope)
     switch (meaning.type) {
       case 'post': {
-        const content = toContent(meaning.body, by)
+        const content = toContent(meaning.body)
         return content && this.#append(chat, messageRef, content, meaning.replyTo)
       }
       case 'revision': {
@@ -249,13 +233,11 @@ class EntryHandler {
         const ownerSinceMs = Number(this.envelope.ownerSinceMs)
         const message = ownerSinceMs ? await findReferenced(this.tx, chat, user, target) : undefined
         // The sender is a later owner of the author's id.
-        if (message?.author === by && (message.sentAtMs ?? Infinity) < ownerSinceMs)
-          return undefined
-        await handleRevision(this.tx, chat, user, target, revision)
-        return chat
+        if (message?.author === by && (message.sentAtMs ?? Infinity) < ownerSinceMs) return
+        return handleRevision(this.tx, chat, user, target, revision)
       }
       case 'superseded':
-        return undefined
+        return
     }
   }
 
@@ -264,9 +246,9 @@ class EntryHandler {
     messageRef: Cursor,
     content: Content,
     relatesTo: RelatesTo | undefined,
-  ): Promise<string> {
-    const { tx, envelope, queuePosition } = this
-    const chat = await getOrCreateChat(tx, id, this.nowMs)
+  ): Promise<void> {
+    const { tx, envelope } = this
+    const chat = await getOrCreateChat(tx, id)
     const dedupKey = {
       sentAtMs: Number(envelope.sentAtMs),
       chat: id,
@@ -281,67 +263,80 @@ class EntryHandler {
       )
     const duplicate =
       (await findDuplicate(dedupKey)) ?? (await findDuplicate({ ...dedupKey, device: 0 }))
-    if (duplicate) return this.#handleDuplicate(chat, duplicate.sortKey, content, messageRef)
+    if (duplicate) return this.#handleDuplicate(chat, duplicate.localId, content, messageRef)
     const stored = await findReferenced(tx, id, this.account.user, {
       author: envelope.from,
       messageRef,
     })
     // An archive can overtake the copy of a message that another device has just sent. The
     // server's history includes what was sent from this store before it signed in again.
-    if (stored?.id === envelope.id && (stored.isImported || this.#isOwn)) {
-      tx.put('dedup', { ...dedupKey, sortKey: stored.sortKey })
-      return id
-    }
-    const message: Message = {
+    if (stored?.id === envelope.id && (stored.isImported || this.#isOwn))
+      return tx.put('dedup', { ...dedupKey, localId: stored.localId })
+    if (!this.#isOwn) await this.#requireConsent(chat)
+    const message: MessageRow = {
       ...this.#buildMessage(chat, envelope.from, content),
       isOwn: this.#isOwn,
       messageRef,
-      queuePosition,
       sentAtMs: dedupKey.sentAtMs,
     }
-    if (this.isHistory) message.isImported = true
-    tx.put('dedup', { ...dedupKey, sortKey: message.sortKey })
+    tx.put('dedup', { ...dedupKey, localId: message.localId })
     if (hasCleared(chat, message)) {
-      tx.put('chats', { ...chat, lastRevisionKey: message.sortKey })
+      tx.put('chats', chat)
       // The server keeps a file until every device has declined or downloaded it.
-      return deleteFile(tx, message).then(() => id)
+      return deleteFile(tx, message)
     }
     if (relatesTo) {
       const quotedMessage = await findReferenced(tx, id, this.account.user, relatesTo)
       // Prefer the stored author, because the sender can name anyone in the reference.
       message.reply = quotedMessage
-        ? { author: quotedMessage.author, sortKey: quotedMessage.sortKey }
+        ? { author: quotedMessage.author, localId: quotedMessage.localId }
         : { author: relatesTo.author, messageRef: relatesTo.messageRef }
     }
-    if (this.#isOwn) {
-      message.status = await resolveStatus(tx, message, messageRef, Status.ACCEPTED)
-      // The device that wrote the message reports how far the user had read. History does not.
-      if (this.isHistory) chat.unread = 0
-      Object.assign(chat, { isMessageRequest: false, hasSentMessage: true })
-      chat.lastSentMs = Math.max(chat.lastSentMs ?? 0, dedupKey.sentAtMs)
-      if (!isGroup(id)) await changeState(tx, chat, INFERRED_ACCEPTANCE)
-    } else {
-      if (
-        !isGroup(id) &&
-        !chat.lastIncoming &&
-        !chat.hasSentMessage &&
-        (await this.#isStranger(id))
-      )
-        chat.isMessageRequest = true
-      requireConsent(chat)
-      if (isServiceAccount(envelope.from))
-        await updateProfile(tx, envelope.from, { hasReceivedMessage: true })
-      await this.#expireProfile(envelope.from)
-      chat.unreadBytes =
-        (chat.unread > 0 ? (chat.unreadBytes ?? 0) : 0) +
-        (content.type === 'file' ? content.file.sizeBytes : 0)
-      chat.unread += 1
-      chat.lastIncoming = { sortKey: message.sortKey, queuePosition, messageRef }
-    }
+    await (this.#isOwn ? this.#recordCopy : this.#recordIncoming).call(
+      this,
+      chat,
+      message,
+      messageRef,
+    )
+    await fetchIfNew(tx, id)
     await maybeAutoDownload(tx, chat, message)
     appendMessage(tx, chat, message)
     await indexMessageRef(tx, message, messageRef)
-    return id
+  }
+
+  /** Records a message from another of the user's devices. The caller stores both arguments. */
+  async #recordCopy(chat: ChatRow, message: MessageRow, messageRef: Cursor): Promise<void> {
+    message.status = await resolveStatus(this.tx, message, messageRef, Status.ACCEPTED)
+    // The device that wrote the message reports how far the user had read. History does not.
+    if (this.isHistory) await applyReadElsewhere(this.tx, chat, this.queuePosition)
+    chat.hasSentMessage = true
+    chat.lastSentMs = Math.max(chat.lastSentMs ?? 0, message.sentAtMs ?? 0)
+    await inferAcceptance(this.tx, chat)
+  }
+
+  /** Records a message from another user. The caller stores both arguments. */
+  async #recordIncoming(chat: ChatRow, message: MessageRow, messageRef: Cursor): Promise<void> {
+    const { tx, queuePosition } = this
+    const { author, content, localId } = message
+    if (isServiceAccount(author)) await updateProfile(tx, author, { hasReceivedMessage: true })
+    await observeAuthor(tx, author, this.nowMs)
+    if (content.type === 'file') chat.unreadBytes = (chat.unreadBytes ?? 0) + content.file.sizeBytes
+    chat.lastIncoming = { queuePosition, messageRef }
+    message.isUnread = true
+    // Unmuting must not alert the user of this message.
+    if (chat.state?.muted?.isSet) await updateAlerts(tx, chat.id, { alertedUpTo: localId })
+    if (!this.isHistory) this.arrivals.push({ chat: chat.id, localId })
+  }
+
+  /**
+   * Turns a chat that a stranger starts, or a previously unseen group, into a message request. A
+   * device that did not see the user join cannot tell from the queue whether the user has accepted
+   * the group; `ListGroups` reports that.
+   */
+  async #requireConsent(chat: ChatRow): Promise<void> {
+    if (needsConsent(chat.id) && chat.localIdMax === undefined) chat.isMessageRequest ??= true
+    const isFirst = !isGroup(chat.id) && !chat.lastIncoming && !chat.hasSentMessage
+    if (isFirst && (await this.#isStranger(chat.id))) chat.isMessageRequest = true
   }
 
   /**
@@ -349,27 +344,29 @@ class EntryHandler {
    * new ref. The old ref stays in the index, so existing references still resolve.
    */
   async #handleDuplicate(
-    chat: Chat,
-    sortKey: number,
+    chat: ChatRow,
+    localId: number,
     content: Content,
     messageRef: Cursor,
-  ): Promise<string> {
+  ): Promise<void> {
     const { tx, queuePosition } = this
-    const storedMessage = await tx.get('messages', [chat.id, sortKey])
+    const storedMessage = await tx.get('messages', [chat.id, localId])
     if (!this.#isOwn && chat.lastIncoming) {
-      tx.put('chats', {
-        ...chat,
-        lastIncoming: { ...chat.lastIncoming, queuePosition, messageRef },
-        readUpTo: undefined,
-      })
-      this.staleReadMarks.add(chat.id)
+      const wasRead = covers(
+        chat.readPosition?.queuePosition ?? START,
+        chat.lastIncoming.queuePosition,
+      )
+      chat.lastIncoming = { queuePosition, messageRef }
+      if (wasRead) Object.assign(chat, { readPosition: chat.lastIncoming, needsReadMark: true })
+      tx.put('chats', chat)
     }
     // A message that was deleted locally stays deleted.
-    if (storedMessage?.id !== this.envelope.id) return chat.id
-    const message: Message = {
+    if (storedMessage?.id !== this.envelope.id) return
+    const message: MessageRow = {
       ...storedMessage,
       messageRef,
       queuePosition,
+      order: toOrder(chat.id, messageRef, this.envelope.order),
       content: await applyReupload(tx, storedMessage, content),
     }
     if (this.#isOwn && storedMessage.messageRef?.seq !== messageRef.seq) {
@@ -382,7 +379,6 @@ class EntryHandler {
     if (message.content !== storedMessage.content) await maybeAutoDownload(tx, chat, message)
     tx.put('messages', message)
     await indexMessageRef(tx, message, messageRef)
-    return chat.id
   }
 
   /**
@@ -400,16 +396,10 @@ class EntryHandler {
     )
   }
 
-  async #expireProfile(id: string): Promise<void> {
-    const profile = await this.tx.get('profiles', id)
-    if (profile?.fetchedAtMs && this.nowMs - profile.fetchedAtMs > AUTHOR_PROFILE_AGE_MAX_MS)
-      this.tx.put('profiles', { ...profile, fetchedAtMs: 0 })
-  }
-
-  async #handleNotice(): Promise<string | string[] | undefined> {
+  async #handleNotice(): Promise<void> {
     const notice = tryDecode(NoticeSchema, this.envelope.body)?.notice
     // The device has fetched the account's current state when it signed in.
-    if (this.isHistory && !CHAT_NOTICES.includes(notice?.case)) return undefined
+    if (this.isHistory && !CHAT_NOTICES.includes(notice?.case)) return
     const changesLists = ['contactChanged', 'blockChanged', 'groupChanged'].includes(
       `${notice?.case}`,
     )
@@ -420,50 +410,42 @@ class EntryHandler {
         return applyStates(this.tx, notice.value.chats)
       case 'contactChanged': {
         const { contact, action } = notice.value
-        const user = contact && (await storeContact(this.tx, contact))
+        if (contact) await storeContact(this.tx, contact)
         // One of this user's devices has removed the contact.
-        if (user && !action && !contact.isListed)
-          await updateProfile(this.tx, user, { isContact: false })
-        if (contact?.name) await markAmbiguousNames(this.tx)
-        return user
+        if (contact && !action && !contact.isListed)
+          await updateProfile(this.tx, contact.user, { isContact: false })
+        return
       }
       case 'groupChanged':
         return this.#handleGroupChange(notice.value)
       case 'undelivered':
         return handleUndelivered(this.tx, notice.value)
       case 'read':
-        return handleReadOnOtherDevice(this.tx, notice.value)
+        return handleReadNotice(this.tx, notice.value)
       case 'deviceAdded':
       case 'deviceRemoved':
-        return this.#handleAccountChange(
-          notice.case === 'deviceAdded' ? 'device-added' : 'device-removed',
-          notice.value,
-        )
+        return this.#handleAccountChange(notice.case, notice.value)
       case 'lockChanged':
         return this.#handleAccountChange(
-          notice.value.isSet ? 'lock-set' : 'lock-removed',
+          notice.value.isSet ? 'lockSet' : 'lockRemoved',
           notice.value,
         )
       case 'blockChanged':
-        await updateProfile(this.tx, notice.value.user, { isBlocked: notice.value.blocked })
-        return notice.value.user
+        return updateProfile(this.tx, notice.value.user, { isBlocked: notice.value.blocked })
       case 'serviceEvent':
       case undefined:
-        return undefined
+        return
     }
   }
 
-  async #handleGroupChange(notice: GroupNotice): Promise<string> {
-    const { group, by, added, removed, name, onlyAdminsPost } = notice
-    const { tx, account } = this
-    const chat = await getOrCreateChat(tx, group, this.nowMs)
-    // Mark the cached profile as outdated, so that the avatar is refetched.
-    if (name)
-      tx.put('profiles', { ...(await tx.get('profiles', group)), id: group, name, fetchedAtMs: 0 })
-    const isNewMember =
-      added.includes(account.user) && (chat.lastSortKey === undefined || chat.hasLeft)
+  async #handleGroupChange(notice: GroupNotice): Promise<void> {
+    const { group, by, added, removed } = notice
+    const { tx, envelope } = this
+    const me = this.account.user
+    const chat = await getOrCreateChat(tx, group)
+    const isNewMember = added.includes(me) && (chat.localIdMax === undefined || chat.hasLeft)
     const wasAccepted = this.isHistory && chat.isMessageRequest === false
-    if (isNewMember && by !== account.user && !wasAccepted) {
+    if (isNewMember && by !== me && !wasAccepted) {
       // Declining an invitation archives the chat.
       if (chat.hasLeft)
         await changeState(tx, chat, { archived: { isSet: false, changedMs: this.#timestampMs } })
@@ -471,83 +453,62 @@ class EntryHandler {
       // A contact re-added the user to a group that the user had left or declined.
       else if (chat.hasLeft) Object.assign(chat, { isMessageRequest: false, addedBy: undefined })
     }
-    if (!isNewMember && by !== account.user) requireConsent(chat)
-    chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))
-    const postingRuleChanged = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
-    const change: GroupChange = { by, added, removed, name: changedName(notice) }
-    if (notice.muteEndsMs !== undefined) change.muteEndsMs = Number(notice.muteEndsMs)
-    if (postingRuleChanged) change.onlyAdminsPost = chat.onlyAdminsPost = onlyAdminsPost
-    const noticePosition = this.queuePosition
-    const message = { ...this.#buildMessage(chat, by, { type: 'group', change }), noticePosition }
-    const { sortKey } = message
-    const removedAtMs = Number(this.envelope.sentAtMs) || this.nowMs
-    let removals = chat.removals?.filter(({ user }) => !added.includes(user)) ?? []
-    for (const user of removed.filter((user) => user !== by && user !== account.user)) {
-      // An earlier removal that a restore has undone still counts.
-      const earlier = removals.find((removal) => removal.user === user)
-      removals = removals.filter((removal) => removal !== earlier)
-      removals.push({ user, removedAtMs, sortKey: earlier?.sortKey ?? sortKey })
-    }
-    if (chat.removals || removals.length > 0) chat.removals = removals.slice(-REMOVALS_MAX)
-    const { incarnation, seq } = noticePosition
-    const imported = await tx.get('messageRefs', [group, NOTICE_SIDE, incarnation, seq])
-    const stored = await tx.get('messages', [group, imported?.sortKey ?? 0])
-    if (hasCleared(chat, message) || (stored?.isImported && stored.id === message.id)) {
-      tx.put('chats', chat)
-      return group
-    }
-    tx.put('messageRefs', { chat: group, side: NOTICE_SIDE, ...noticePosition, sortKey })
-    return appendMessage(tx, chat, message)
+    if (!isNewMember && by !== me) await this.#requireConsent(chat)
+    const noticeRef = envelope.messageRef && fromWire(envelope.messageRef)
+    await applyGroupNotice(tx, chat, notice, me, Number(envelope.sentAtMs) || this.nowMs)
+    if (noticeRef && removed.length > 0) recordLastRemoval(chat, noticeRef)
+    const message = { ...this.#buildMessage(chat, by, toGroupChange(notice)), noticeRef }
+    const refKey = noticeRef && [group, NOTICE_SIDE, noticeRef.incarnation, noticeRef.seq]
+    const localId = refKey && (await tx.get('messageRefs', refKey))?.localId
+    if (hasCleared(chat, message) || (await tx.get('messages', [group, localId ?? 0]))?.isImported)
+      return tx.put('chats', chat)
+    if (noticeRef)
+      tx.put('messageRefs', {
+        chat: group,
+        side: NOTICE_SIDE,
+        ...noticeRef,
+        localId: message.localId,
+      })
+    appendMessage(tx, chat, message)
   }
 
   async #handleAccountChange(
-    type: AccountChange['type'],
+    change: AccountChange,
     { device, name }: { device: number; name: string },
-  ): Promise<string | undefined> {
-    if (type === 'device-added' && device === this.account.device) return undefined
-    if (type === 'device-removed' && (await hasHistoryWork(this.tx)))
+  ): Promise<void> {
+    if (change === 'deviceAdded' && device === this.account.device) return
+    if (change === 'deviceRemoved' && (await hasHistoryWork(this.tx)))
       this.#storeHistorySignal(device)
-    const chat = await getOrCreateChat(this.tx, SYSTEM_CHAT, this.nowMs)
-    if (device !== this.account.device) chat.unread += 1
-    return appendMessage(
-      this.tx,
-      chat,
-      this.#buildMessage(chat, '', { type: 'account', change: { type, device: name } }),
-    )
+    await addSystemNotice(this.tx, { type: 'accountChanged', change, device: name }, this.nowMs, {
+      timestampMs: this.#timestampMs,
+      queuePosition: this.queuePosition,
+      isUnread: device !== this.account.device,
+    })
   }
 
-  #buildMessage(chat: Chat, author: string, content: Content): Message {
-    const sortKey = nextSortKey(chat, this.nowMs)
+  /** The caller stores `chat`. */
+  #buildMessage(chat: ChatRow, author: string, content: Content): MessageRow {
+    const { id, messageRef, order } = this.envelope
     return {
       chat: chat.id,
-      sortKey,
-      id: this.envelope.id,
+      localId: nextLocalId(chat, this.nowMs),
+      id,
       author,
       isOwn: false,
       timestampMs: this.#timestampMs,
       content,
+      queuePosition: this.queuePosition,
+      order: messageRef && toOrder(chat.id, fromWire(messageRef), order),
+      ...(this.isHistory && { isImported: true }),
     }
   }
 }
 
-/**
- * Turns a previously unseen group into a message request. A device that did not see the user join
- * cannot tell from the queue whether the user has accepted the group; `listGroups` reports that.
- */
-function requireConsent(chat: Chat): void {
-  if (needsConsent(chat.id) && chat.lastSortKey === undefined) chat.isMessageRequest ??= true
-}
-
-/** Stores a message as the latest in its chat. */
-function appendMessage(tx: WriteTransaction, chat: Chat, message: Message): string {
+/** Stores a new message and its chat. */
+function appendMessage(tx: WriteTransaction, chat: ChatRow, message: MessageRow): void {
   tx.put('messages', message)
   // The sender controls the timestamp and must not be able to move the chat down the list.
-  const timestampMs =
-    chat.lastSortKey === undefined
-      ? message.timestampMs
-      : Math.max(chat.timestampMs, message.timestampMs)
-  tx.put('chats', { ...chat, lastSortKey: message.sortKey, timestampMs })
-  return chat.id
+  tx.put('chats', { ...chat, timestampMs: Math.max(chat.timestampMs, message.timestampMs) })
 }
 
 /**
@@ -567,102 +528,54 @@ async function addGapNotice(
   tx: WriteTransaction,
   isRollback: boolean,
   nowMs: number,
-): Promise<string> {
-  const chat = await getOrCreateChat(tx, SYSTEM_CHAT, nowMs)
-  const last = await tx.get('messages', [chat.id, chat.lastSortKey ?? 0])
-  if (
-    chat.unread > 0 &&
-    last?.content.type === 'gap' &&
-    Boolean(last.content.isRollback) === isRollback
-  )
-    return chat.id
-  const sortKey = nextSortKey(chat, nowMs)
-  const gap: Message = {
-    chat: chat.id,
-    sortKey,
-    id: `gap-${sortKey}`,
-    author: '',
-    isOwn: false,
-    timestampMs: nowMs,
-    content: { type: 'gap', isRollback },
-  }
-  return appendMessage(tx, { ...chat, unread: chat.unread + 1 }, gap)
+): Promise<void> {
+  const { localIdMax = 0 } = await getOrCreateChat(tx, SYSTEM_CHAT)
+  const { content, isUnread } = (await tx.get('messages', [SYSTEM_CHAT, localIdMax])) ?? {}
+  if (isUnread && content?.type === 'gap' && Boolean(content.isRollback) === isRollback) return
+  await addSystemNotice(tx, { type: 'gap', isRollback }, nowMs)
 }
 
-/**
- * Adds a notice that messages received by other devices while this one was signed out are missing
- * here.
- */
-export async function addSignInNotice(tx: WriteTransaction, nowMs: number): Promise<void> {
-  const chat = await getOrCreateChat(tx, SYSTEM_CHAT, nowMs)
-  const sortKey = nextSortKey(chat, nowMs)
-  const content: Content = { type: 'account', change: { type: 'signed-in-again', device: '' } }
-  appendMessage(
-    tx,
-    { ...chat, unread: chat.unread + 1 },
-    {
-      chat: chat.id,
-      sortKey,
-      id: `sign-in-${sortKey}`,
-      author: '',
-      isOwn: false,
-      timestampMs: nowMs,
-      content,
-    },
-  )
+/** Adds a notice to the system chat. It is unread unless `fields` says otherwise. */
+export async function addSystemNotice(
+  tx: WriteTransaction,
+  content: Content,
+  nowMs: number,
+  fields: Partial<MessageRow> = {},
+): Promise<void> {
+  const chat = await getOrCreateChat(tx, SYSTEM_CHAT)
+  const localId = nextLocalId(chat, nowMs)
+  if (fields.queuePosition) chat.lastIncoming = { queuePosition: fields.queuePosition }
+  const key = { chat: chat.id, localId, id: `notice-${localId}` }
+  const notice = { ...key, author: '', isOwn: false, timestampMs: nowMs, content, isUnread: true }
+  appendMessage(tx, chat, { ...notice, ...fields })
 }
 
 async function handleUndelivered(
   tx: WriteTransaction,
   { group, id, members }: UndeliveredNotice,
-): Promise<string | undefined> {
+): Promise<void> {
   let remaining = UNDELIVERED_SCAN_MAX
   for await (const message of newestFirst(tx, group)) {
-    if (remaining-- === 0) break
+    if (remaining-- === 0) return
     if (!message.isOwn || message.id !== id) continue
-    tx.put('messages', {
-      ...message,
-      notDeliveredTo: [...new Set([...(message.notDeliveredTo ?? []), ...members])],
-    })
-    return group
+    const notDeliveredTo = [...new Set([...(message.notDeliveredTo ?? []), ...members])]
+    return tx.put('messages', { ...message, notDeliveredTo })
   }
-  return undefined
 }
 
-/**
- * Handles a read mark from another of the user's devices. Only messages after that position stay
- * unread, and this device does not need to report the earlier ones as read.
- */
-async function handleReadOnOtherDevice(
+/** Handles a read mark from another of the user's devices. */
+async function handleReadNotice(
   tx: WriteTransaction,
-  { from, upTo }: ReadNotice,
-): Promise<string | undefined> {
-  const chat = await tx.get('chats', from)
-  if (!chat || !upTo) return undefined
-  const readPosition = fromWire(upTo)
-  let unread = 0
-  for await (const { queuePosition, isOwn } of newestFirst(tx, from)) {
-    if (unread === chat.unread || (queuePosition && covers(readPosition, queuePosition))) break
-    if (queuePosition && !isOwn) unread += 1
-  }
-  // Another device marks a chat as read only after the user has accepted it.
-  if (!isGroup(from)) await changeState(tx, chat, INFERRED_ACCEPTANCE)
-  chat.isMessageRequest &&= false
-  tx.put('chats', {
-    ...chat,
-    unread,
-    readUpTo:
-      chat.lastIncoming && covers(readPosition, chat.lastIncoming.queuePosition)
-        ? chat.lastIncoming.sortKey
-        : chat.readUpTo,
-  })
-  return from
-}
-
-/** Returns the group's name if the notice does not change the members, roles or avatar. */
-function changedName(notice: GroupNotice): string | undefined {
-  const isRename = notice.added.length + notice.removed.length + notice.roles.length === 0
-  return isRename && !notice.hasNewAvatar && notice.muteEndsMs === undefined
-    ? notice.name
-    : undefined
+  { from, upTo, isPrivate }: ReadNotice,
+): Promise<void> {
+  if (!upTo) return
+  const chat = await getOrCreateChat(tx, from || SYSTEM_CHAT)
+  const position = fromWire(upTo)
+  await applyReadElsewhere(tx, chat, position)
+  // Another device tells the sender only after the user has accepted the chat.
+  if (!isPrivate) await inferAcceptance(tx, chat)
+  const isReported = !isPrivate || chat.isMessageRequest || !from || chat.hasLeft
+  if (isReported && covers(position, chat.readPosition?.queuePosition ?? START))
+    chat.needsReadMark = false
+  tx.put('chats', chat)
 }

@@ -3,102 +3,77 @@
 import { Code, Relation, type SendResponse, Status } from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody, validateContent } from './body.js'
 import { acceptChat, hasCleared, scheduleClearing } from './chat_state.js'
-import { InvalidContentError, isEmoji } from './content.js'
+import { isEmoji } from './content.js'
+import { DeviceRemovedError, InvalidError, NotSentYetError } from './errors.js'
+import { addFailure } from './failures.js'
+import { fetchIfNew } from './fetches.js'
+import { recordLastRemoval } from './groups.js'
+import { isAddress, isGroup } from './ids.js'
+import { judgeFile } from './image_headers.js'
 import {
   deleteMessage,
   findReferenced,
   getOrCreateChat,
   getUnansweredRow,
   indexMessageRef,
-  nextSortKey,
+  nextLocalId,
   waitingFor,
 } from './messages.js'
+import { toOrder } from './order.js'
 import { advanceStatus, enqueueStatusQuery, resolveStatus } from './receipts.js'
 import { rebase, revise, toRevision } from './revisions.js'
-import { type Cursor, fromWire, type OutgoingMessage } from './session.js'
-import type { FileInfo } from './store.js'
+import { fromWire, type OutgoingMessage } from './session.js'
 import {
-  type Account,
-  type Content,
+  type Credentials,
   getMetadata,
-  isGroup,
-  type Message,
+  type MessageRow,
   type OutboxRow,
   type RelatesTo,
-  SYSTEM_CHAT,
   type WriteTransaction,
 } from './store.js'
 import { stopTransfer } from './transfer_state.js'
+import type { Attachment, Content, Cursor, Draft, MessageKey } from './types.js'
+import { markRead } from './unread.js'
 
-/** An outgoing message, reaction, edit or deletion. An empty `emoji` removes the reaction. */
-export type Draft =
-  | (Extract<Content, { type: 'text' | 'custom' }> & { replyTo?: Message })
-  | { type: 'reaction'; emoji: string; target: Message }
-  | { type: 'edit'; text: string; target: Message }
-  | { type: 'deletion'; target: Message }
-
-/** Thrown when a reply or reaction refers to a message that the server has not accepted yet. */
-export class NotSentYetError extends Error {
-  override name = 'NotSentYetError'
-  constructor() {
-    super('the referenced message has not been sent yet')
-  }
-}
-
-/** Thrown when sending from a device that was removed from its account. Sign in again first. */
-export class DeviceRemovedError extends Error {
-  override name = 'DeviceRemovedError'
-  constructor() {
-    super('this device was removed from its account')
-  }
-}
-
-/**
- * A file to send. The content is a byte array because WebKit cannot store a `Blob` in private mode.
- */
-export interface FileDraft extends Pick<FileInfo, 'durationMs' | 'waveform'> {
+/** A file to send. Its content is a byte array, because WebKit cannot store a `Blob` in private mode. */
+export interface FileDraft extends Omit<Attachment, 'content'> {
   type: 'file'
   bytes: Uint8Array
-  /** MIME type, such as `image/jpeg`. */
   mimeType: string
-  name: string
-  /** A small JPEG that recipients see before the download. */
-  thumbnail?: Uint8Array
-  /** Image dimensions in pixels. */
-  width?: number
-  height?: number
-  /** The caption. */
-  text?: string
-  replyTo?: Message
+  replyTo?: MessageKey
 }
+
+/** A draft whose file, if it has one, has been read. */
+export type LoadedDraft = Exclude<Draft, { type: 'file' }> | FileDraft
 
 const RELATIONS = { reaction: Relation.REACTION, edit: Relation.EDIT, deletion: Relation.DELETION }
 
 /**
  * Stores a draft for sending. A file message enters the outbox after its upload. `id` must be
- * unique.
+ * unique. Returns the new message, or the target of a reaction, edit or deletion.
  */
 export async function enqueueMessage(
   tx: WriteTransaction,
-  account: Account,
+  account: Credentials,
   to: string,
-  draft: Draft | FileDraft,
+  draft: LoadedDraft,
   id: string,
   nowMs: number,
-): Promise<void> {
-  if (to === SYSTEM_CHAT) throw new Error('SYSTEM_CHAT is read-only')
+): Promise<MessageRow> {
   if (await getMetadata(tx, 'isRemoved')) throw new DeviceRemovedError()
-  const chat = await getOrCreateChat(tx, to, nowMs)
-  const sortKey = nextSortKey(chat, nowMs)
+  if (!isAddress(to)) throw new InvalidError('the chat is not the id of a user or group')
+  const chat = await getOrCreateChat(tx, to)
+  const localId = nextLocalId(chat, nowMs)
   if ('target' in draft) {
-    tx.put('chats', { ...chat, lastRevisionKey: sortKey })
-    return enqueueRevision(tx, account, { sortKey, id, to }, draft)
+    tx.put('chats', chat)
+    return enqueueRevision(tx, account, { localId, id, to }, draft)
   }
-  const relatesTo = draft.replyTo && referenceTo(Relation.REPLY, draft.replyTo)
-  const content = validateContent(draftToContent(account, draft))
-  const message: Message = {
+  const quoted = draft.replyTo && (await getReferenced(tx, to, draft.replyTo))
+  const relatesTo = quoted && referenceTo(Relation.REPLY, quoted)
+  const content = draftToContent(draft)
+  const message: MessageRow = {
     chat: to,
-    sortKey,
+    localId,
     id,
     author: account.user,
     isOwn: true,
@@ -106,22 +81,19 @@ export async function enqueueMessage(
     content,
     status: { type: 'queued' },
   }
-  if (draft.replyTo)
-    message.reply = { author: draft.replyTo.author, sortKey: draft.replyTo.sortKey }
+  if (quoted) message.reply = { author: quoted.author, localId: quoted.localId }
+  await markRead(tx, chat)
   await acceptChat(tx, chat, nowMs)
+  // A crash must not leave the text both in the outbox and in the input field.
+  if (chat.draft?.trim() === (draft.text ?? '').trim()) chat.draft = undefined
   tx.put('messages', message)
-  tx.put('chats', {
-    ...chat,
-    lastSortKey: sortKey,
-    timestampMs: nowMs,
-    unread: 0,
-    isMessageRequest: false,
-    hasSentMessage: true,
-  })
-  if (draft.type !== 'file')
-    return tx.put('outbox', { sortKey, id, to, relatesTo, ...encodeBody(content) })
-  tx.put('files', { chat: to, sortKey, bytes: draft.bytes })
-  tx.put('transfers', { chat: to, sortKey, type: 'upload', owner: account.user, relatesTo })
+  tx.put('chats', { ...chat, timestampMs: nowMs, hasSentMessage: true })
+  await fetchIfNew(tx, to)
+  if (draft.type === 'file') {
+    tx.put('files', { chat: to, localId, bytes: draft.bytes })
+    tx.put('transfers', { chat: to, localId, type: 'upload', owner: account.user, relatesTo })
+  } else tx.put('outbox', { localId, id, to, relatesTo, ...encodeBody(content) })
+  return message
 }
 
 /**
@@ -130,31 +102,25 @@ export async function enqueueMessage(
  */
 export async function enqueueResend(
   tx: WriteTransaction,
-  account: Account,
+  account: Credentials,
   chat: string,
-  sortKey: number,
+  localId: number,
   id: string,
   nowMs: number,
 ): Promise<void> {
-  const { content, status, reply } = (await tx.get('messages', [chat, sortKey])) ?? {}
+  const { content, status, reply } = (await tx.get('messages', [chat, localId])) ?? {}
   if (status?.type !== 'rejected' && status?.type !== 'expired' && status?.type !== 'unknown')
     return
-  const file = await tx.get('files', [chat, sortKey])
+  const file = await tx.get('files', [chat, localId])
   const replyTo =
-    reply?.sortKey === undefined ? undefined : await tx.get('messages', [chat, reply.sortKey])
-  if (content?.type === 'text' || content?.type === 'custom')
-    await enqueueMessage(tx, account, chat, { ...content, replyTo }, id, nowMs)
-  else if (content?.type === 'file' && file)
-    await enqueueMessage(
-      tx,
-      account,
-      chat,
-      { ...content.file, ...content, bytes: file.bytes, replyTo },
-      id,
-      nowMs,
-    )
-  else return
-  await deleteMessage(tx, chat, sortKey)
+    reply?.localId === undefined ? undefined : await tx.get('messages', [chat, reply.localId])
+  const draft =
+    content?.type === 'text' || content?.type === 'custom'
+      ? content
+      : content?.type === 'file' && file && { ...content.file, ...content, bytes: file.bytes }
+  if (!draft) throw new InvalidError("the message's content is not on this device")
+  await enqueueMessage(tx, account, chat, { ...draft, replyTo }, id, nowMs)
+  await deleteMessage(tx, chat, localId)
 }
 
 /**
@@ -167,7 +133,7 @@ export async function storeSendTimes(
 ): Promise<OutgoingMessage[]> {
   const remaining: OutgoingMessage[] = []
   for (const message of messages) {
-    const row = await tx.get('outbox', [message.to, message.sortKey])
+    const row = await tx.get('outbox', [message.to, message.localId])
     if (row?.id !== message.id) continue
     tx.put('outbox', { ...row, sentAtMs: message.sentAtMs })
     remaining.push({ ...message, kind: row.kind, body: row.body })
@@ -181,17 +147,18 @@ export async function storeSendTimes(
  */
 export async function applySendResponse(
   tx: WriteTransaction,
-  { to, sortKey, id }: Pick<OutgoingMessage, 'to' | 'sortKey' | 'id'>,
+  { to, localId, id }: Pick<OutgoingMessage, 'to' | 'localId' | 'id'>,
   response: SendResponse,
   acceptedAtMs: number,
 ): Promise<boolean> {
-  const row = await tx.get('outbox', [to, sortKey])
+  const row = await tx.get('outbox', [to, localId])
   if (row?.id !== id) return false
-  tx.delete('outbox', [to, sortKey])
+  tx.delete('outbox', [to, localId])
   const isRejected = response.status === Status.REJECTED
   const messageRef = response.messageRef ? fromWire(response.messageRef) : row.statusOf
-  const hadWaiting = await releaseWaiting(tx, row, isRejected ? undefined : messageRef)
-  if (isRejected) await handleRejection(tx, row, response.error?.code ?? Code.INTERNAL)
+  const code = response.error?.code ?? Code.INTERNAL
+  const hadWaiting = await releaseWaiting(tx, row, isRejected ? undefined : messageRef, code)
+  if (isRejected) await handleRejection(tx, row, code)
   else await handleAcceptance(tx, row, messageRef, response, acceptedAtMs)
   return hadWaiting || row.isResend === true
 }
@@ -203,27 +170,30 @@ async function handleAcceptance(
   response: SendResponse,
   acceptedAtMs: number,
 ): Promise<void> {
-  const { to, sortKey, id } = row
+  const { to, localId, id } = row
   await settleRevision(tx, row, messageRef?.seq)
   const lastRemoval =
     messageRef && isGroup(to) ? { ...messageRef, seq: Number(response.lastRemovalSeq) } : undefined
+  const chat = await getOrCreateChat(tx, to)
+  if (lastRemoval?.seq) tx.put('chats', recordLastRemoval(chat, lastRemoval))
   if (!row.statusOf)
     tx.put('accepted', {
       acceptedAtMs,
       to,
-      sortKey,
+      localId,
       id,
       sentAtMs: row.sentAtMs,
       relatesTo: row.relatesTo,
       lastRemoval,
     })
-  const message = await tx.get('messages', [to, sortKey])
+  const message = await tx.get('messages', [to, localId])
   if (!message || !messageRef) return
   const status = await resolveStatus(tx, message, messageRef, response.status)
   const sentAtMs = message.sentAtMs ?? row.sentAtMs
-  const accepted = { ...message, messageRef, status, sentAtMs, isStatusUnknown: undefined }
+  // The answer to a query about a lost message has no order.
+  const order = row.statusOf ? message.order : toOrder(to, messageRef, response.order)
+  const accepted = { ...message, messageRef, order, status, sentAtMs, isStatusUnknown: undefined }
   tx.put('messages', accepted)
-  const chat = await getOrCreateChat(tx, to, acceptedAtMs)
   if (hasCleared(chat, accepted)) await scheduleClearing(tx, chat)
   tx.put('chats', { ...chat, lastSentMs: Math.max(chat.lastSentMs ?? 0, sentAtMs ?? 0) })
   await indexMessageRef(tx, message, messageRef)
@@ -234,14 +204,14 @@ async function handleAcceptance(
  * carry the edit's text, and would be rejected too.
  */
 export async function rejectOversizedEdits(tx: WriteTransaction, bytesMax: number): Promise<void> {
-  for (const { to, sortKey, original, body } of await tx.scan('outbox')) {
+  for (const { to, localId, original, body } of await tx.scan('outbox')) {
     if (!original || body.length <= bytesMax) continue
     // Undoing a revision changes the later rows.
-    const row = await tx.get('outbox', [to, sortKey])
-    tx.delete('outbox', [to, sortKey])
+    const row = await tx.get('outbox', [to, localId])
+    tx.delete('outbox', [to, localId])
     if (row) await handleRejection(tx, row, Code.TOO_LARGE)
-    const targetRow = await tx.get('outbox', [to, original.sortKey])
-    const target = await tx.get('messages', [to, original.sortKey])
+    const targetRow = await tx.get('outbox', [to, original.localId])
+    const target = await tx.get('messages', [to, original.localId])
     if (targetRow && target && !targetRow.statusOf)
       tx.put('outbox', { ...targetRow, ...encodeBody(target.content) })
   }
@@ -255,20 +225,20 @@ export async function rejectOversizedEdits(tx: WriteTransaction, bytesMax: numbe
  */
 export async function abandonInFlight(
   tx: WriteTransaction,
-  { user: author, device }: Account,
+  { user: author, device }: Credentials,
 ): Promise<void> {
   const [acceptedMessages, outboxRows] = [await tx.scan('accepted'), await tx.scan('outbox')]
-  for (const { to: chat, sortKey, id, sentAtMs } of [...acceptedMessages, ...outboxRows]) {
-    if (sentAtMs) tx.put('dedup', { sentAtMs, chat, author, device, id, sortKey })
+  for (const { to: chat, localId, id, sentAtMs } of [...acceptedMessages, ...outboxRows]) {
+    if (sentAtMs) tx.put('dedup', { sentAtMs, chat, author, device, id, localId })
   }
-  for (const { acceptedAtMs, to, sortKey } of acceptedMessages)
-    tx.delete('accepted', [acceptedAtMs, to, sortKey])
+  for (const { acceptedAtMs, to, localId } of acceptedMessages)
+    tx.delete('accepted', [acceptedAtMs, to, localId])
   for (const sent of outboxRows.filter(({ sentAtMs }) => sentAtMs)) {
     // Undoing a revision changes the later rows.
-    const row = (await tx.get('outbox', [sent.to, sent.sortKey])) ?? sent
-    tx.delete('outbox', [row.to, row.sortKey])
-    await releaseWaiting(tx, row, undefined)
-    const message = await tx.get('messages', [row.to, row.sortKey])
+    const row = (await tx.get('outbox', [sent.to, sent.localId])) ?? sent
+    tx.delete('outbox', [row.to, row.localId])
+    await releaseWaiting(tx, row, undefined, Code.ID_TOO_OLD)
+    const message = await tx.get('messages', [row.to, row.localId])
     if (message?.status?.type === 'queued')
       tx.put('messages', { ...message, status: { type: 'unknown' } })
     else await handleRejection(tx, row, Code.ID_TOO_OLD)
@@ -276,24 +246,27 @@ export async function abandonInFlight(
 }
 
 /**
- * Passes a message's ref to the rows that wait for it. Without a ref, they are rejected. Returns
- * whether there were any.
+ * Passes a message's ref to the rows that wait for it. Without a ref, the message was rejected with
+ * `code`, and they are undone. Returns whether there were any.
  */
 async function releaseWaiting(
   tx: WriteTransaction,
-  { to, sortKey, isAwaited }: OutboxRow,
+  { to, localId, isAwaited }: OutboxRow,
   messageRef: Cursor | undefined,
+  code: Code,
 ): Promise<boolean> {
   if (!isAwaited) return false
   const rows = await tx.scan('outbox', { first: [to], last: [to, Infinity] })
-  for (const key of rows.filter(({ waitsFor }) => waitsFor === sortKey)) {
+  for (const key of rows.filter(({ waitsFor }) => waitsFor === localId)) {
     // Undoing a revision changes the later rows.
-    const { waitsFor: _, ...row } = (await tx.get('outbox', [to, key.sortKey])) ?? key
+    const { waitsFor: _, ...row } = (await tx.get('outbox', [to, key.localId])) ?? key
     if (messageRef && row.relatesTo) {
       tx.put('outbox', { ...row, relatesTo: { ...row.relatesTo, messageRef } })
     } else {
-      tx.delete('outbox', [to, row.sortKey])
-      await handleRejection(tx, row, Code.NOT_FOUND)
+      tx.delete('outbox', [to, row.localId])
+      // After any other code, the recipients do not have the message.
+      if (code === Code.ID_TOO_OLD) await handleRejection(tx, row, code)
+      else await settleRevision(tx, row, undefined)
     }
   }
   return true
@@ -305,61 +278,71 @@ async function releaseWaiting(
  */
 async function enqueueRevision(
   tx: WriteTransaction,
-  { user }: Account,
-  key: Pick<OutboxRow, 'sortKey' | 'id' | 'to'>,
-  draft: Extract<Draft, { target: Message }>,
-): Promise<void> {
-  const { target } = draft
+  { user }: Credentials,
+  key: Pick<OutboxRow, 'localId' | 'id' | 'to'>,
+  draft: Extract<Draft, { target: MessageKey }>,
+): Promise<MessageRow> {
+  const original = await getReferenced(tx, key.to, draft.target)
+  const { localId, isOwn, messageRef, sentAtMs = Infinity } = original
   const text = draft.type === 'reaction' ? draft.emoji : draft.type === 'edit' ? draft.text : ''
-  if (draft.type === 'reaction' && !isEmoji(text))
-    throw new InvalidContentError('a reaction must be an emoji')
-  const original = await tx.get('messages', [key.to, target.sortKey])
-  const ownerSinceMs = draft.type === 'reaction' ? 0 : await getMetadata(tx, 'ownerSinceMs')
-  if (original?.isOwn && (original.sentAtMs ?? Infinity) < (ownerSinceMs ?? 0))
-    throw new InvalidContentError('the message is older than this registration')
+  if (typeof text !== 'string' || (draft.type === 'reaction' && !isEmoji(text)))
+    throw new InvalidError('a reaction must be an emoji, and an edit a string')
+  if (
+    draft.type !== 'reaction' &&
+    isOwn &&
+    sentAtMs < ((await getMetadata(tx, 'ownerSinceMs')) ?? 0)
+  )
+    throw new InvalidError('the message is older than this registration')
+  if (original.content.type === 'deleted') throw new InvalidError('the message has been deleted')
   const revision = { relation: RELATIONS[draft.type], by: user, text }
-  const revised = original && revise(original, revision, user)
-  const apply = async (): Promise<void> => {
-    // The file of a deleted message is kept, because the server may reject the deletion.
-    if (revised?.content.type === 'deleted') await stopTransfer(tx, key.to, target.sortKey)
-    if (revised) tx.put('messages', revised)
-  }
+  const revised = revise(original, revision, user)
+  if (revised === original) throw new InvalidError('only its author can change this message')
+  const status = messageRef || draft.type === 'reaction' ? undefined : original.status?.type
+  const isUnsent = status === 'queued' || status === 'rejected'
+  const isAwaited = isUnsent && (await getUnansweredRow(tx, original)) !== undefined
   const row = { ...key, original, ...encodeBody({ type: 'text', text }) }
-  const status = original?.messageRef ? undefined : original?.status?.type
-  if (!revised || draft.type === 'reaction' || (status !== 'queued' && status !== 'rejected')) {
-    tx.put('outbox', { ...row, relatesTo: referenceTo(revision.relation, original ?? target) })
-    return apply()
-  }
-  const isAwaited = (await getUnansweredRow(tx, revised)) !== undefined
-  if (!isAwaited && draft.type === 'deletion') return deleteMessage(tx, key.to, target.sortKey)
-  await apply()
-  if (isAwaited) tx.put('outbox', { ...row, ...waitingFor(revised, revision.relation) })
-  else tx.put('messages', { ...revised, isEdited: undefined })
-  const targetRow = await tx.get('outbox', [key.to, target.sortKey])
+  if (!isUnsent) tx.put('outbox', { ...row, relatesTo: referenceTo(revision.relation, original) })
+  else if (isAwaited) tx.put('outbox', { ...row, ...waitingFor(original, revision.relation) })
+  else if (draft.type === 'deletion') return deleteMessage(tx, key.to, localId).then(() => revised)
+  else revised.isEdited = undefined
+  // The file of a deleted message is kept, because the server may reject the deletion.
+  if (draft.type === 'deletion') await stopTransfer(tx, key.to, localId)
+  tx.put('messages', revised)
+  const targetRow = isUnsent && (await tx.get('outbox', [key.to, localId]))
   if (targetRow) tx.put('outbox', { ...targetRow, ...encodeBody(revised.content), isAwaited })
+  return revised
 }
 
 /**
  * Handles the answer to a row that has been deleted from the outbox, if it is a revision. `seq` is
- * the position that the server has given it, or undefined if the server has rejected it.
+ * the position that the server has given it, or undefined if the server has rejected it. Returns
+ * the revision's target, if that is on this device.
  */
 async function settleRevision(
   tx: WriteTransaction,
   row: OutboxRow,
   seq: number | undefined,
-): Promise<void> {
-  const { to, relatesTo, original, statusOf } = row
-  if (!relatesTo || relatesTo.relation === Relation.REPLY || statusOf) return
+): Promise<MessageRow | undefined> {
+  const { to, relatesTo, original } = row
+  if (!relatesTo || !actionOf(row)) return undefined
   const me = (await getMetadata(tx, 'account'))?.user ?? ''
   const target = original ?? (await findReferenced(tx, to, me, relatesTo))
   const revision = seq === undefined ? undefined : toRevision(row, me, seq)
-  if (target) await rebase(tx, to, target.sortKey, revision, row)
+  if (target) await rebase(tx, to, target.localId, revision, row)
+  return target
+}
+
+/** Returns the kind of revision in a row, if it has one. */
+function actionOf({ relatesTo, statusOf }: OutboxRow): keyof typeof RELATIONS | undefined {
+  const actions = statusOf ? [] : (Object.keys(RELATIONS) as (keyof typeof RELATIONS)[])
+  return actions.find((action) => RELATIONS[action] === relatesTo?.relation)
 }
 
 /** Handles a rejection. A message keeps its status if only a status query was rejected. */
 async function handleRejection(tx: WriteTransaction, row: OutboxRow, code: Code): Promise<void> {
-  await settleRevision(tx, row, undefined)
-  const message = await tx.get('messages', [row.to, row.sortKey])
+  const [target, action] = [await settleRevision(tx, row, undefined), actionOf(row)]
+  if (action) return addFailure(tx, { chat: row.to, action, localId: target?.localId, code })
+  const message = await tx.get('messages', [row.to, row.localId])
   if (!message || row.statusOf) return
   if (!row.isResend) return tx.put('messages', { ...message, status: { type: 'rejected', code } })
   // The message was resent after a restore. If its id was rejected as too old, the restored cluster
@@ -370,36 +353,35 @@ async function handleRejection(tx: WriteTransaction, row: OutboxRow, code: Code)
     : advanceStatus(tx, message, 'expired')
 }
 
-function draftToContent(
-  { user }: Account,
-  draft: Exclude<Draft, { target: Message }> | FileDraft,
-): Content {
-  if (draft.type === 'text') return { type: 'text', text: draft.text }
+/** Returns a draft's content as its recipients will see it. */
+function draftToContent(draft: Exclude<LoadedDraft, { target: MessageKey }>): Content {
+  const text = draft.type === 'file' ? (draft.text ?? '') : draft.text
+  if (typeof text !== 'string') throw new InvalidError('the text must be a string')
+  if (draft.type === 'text') return { type: 'text', text }
   if (draft.type === 'custom') {
-    const { customType, payload, text } = draft
-    return { type: 'custom', customType, payload, text }
+    const { customType, payload } = draft
+    return validateContent({ type: 'custom', customType, payload, text })
   }
-  const { bytes, mimeType, name, thumbnail, width, height, durationMs, waveform, text = '' } = draft
-  return {
-    type: 'file',
-    text,
-    file: {
-      owner: user,
-      id: '',
-      name,
-      mimeType,
-      sizeBytes: bytes.length,
-      thumbnail,
-      width,
-      height,
-      durationMs,
-      waveform,
-      isDownloaded: true,
-    },
-  }
+  if (!draft.bytes?.length) throw new InvalidError('the file is empty')
+  const { bytes, mimeType, name = '', thumbnail, width, height, durationMs, waveform } = draft
+  const details = { thumbnail, width, height, durationMs, waveform }
+  const file = { id: '', name, mimeType, sizeBytes: bytes.length, ...details, isDownloaded: true }
+  return validateContent({ type: 'file', text, file: judgeFile(file, bytes) })
 }
 
-function referenceTo(relation: Relation, { author, messageRef }: Message): RelatesTo {
-  if (!messageRef) throw new NotSentYetError()
-  return { relation, author, messageRef }
+/** Returns the current state of a message that the app refers to. */
+async function getReferenced(
+  tx: WriteTransaction,
+  chat: string,
+  key: MessageKey,
+): Promise<MessageRow> {
+  if (key?.chat !== chat) throw new InvalidError('the referenced message is in another chat')
+  const message = await tx.get('messages', [chat, Number(key.localId) || 0])
+  if (!message) throw new InvalidError('the message is not on this device')
+  return message
+}
+
+function referenceTo(relation: Relation, { author, messageRef, isOwn }: MessageRow): RelatesTo {
+  if (messageRef) return { relation, author, messageRef }
+  throw isOwn ? new NotSentYetError() : new InvalidError('a notice cannot be referred to')
 }

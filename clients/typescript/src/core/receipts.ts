@@ -16,15 +16,14 @@ import {
   Status,
 } from '../gen/roost/v1/messaging_pb.js'
 import { messageRefKey, newestFirst } from './messages.js'
-import type { Cursor } from './session.js'
 import type {
-  DeliveryStatus,
-  Message,
+  MessageRow,
   ReadTransaction,
   ReceiptRange,
   ReceiptType,
   WriteTransaction,
 } from './store.js'
+import type { Cursor, DeliveryStatus } from './types.js'
 
 export const RECEIPT_TYPES: Partial<Record<Status, ReceiptType>> = {
   [Status.DELIVERED]: 'delivered',
@@ -41,14 +40,12 @@ const TRANSITIONS: Partial<Record<DeliveryStatus['type'], ReceiptType[]>> = {
   delivered: ['read'],
 }
 
-/** Stores receipts and returns the ids of the chats that changed. */
 export async function applyReceipts(
   tx: WriteTransaction,
   { receipts, missedUpTo }: Receipts,
-): Promise<string[]> {
-  const chats = missedUpTo > 0n ? await queryPendingStatuses(tx) : []
+): Promise<void> {
+  if (missedUpTo > 0n) await queryPendingStatuses(tx)
   for (const receipt of receipts) await applyReceipt(tx, receipt)
-  return [...chats, ...receipts.map(({ peer }) => peer)]
 }
 
 /**
@@ -57,7 +54,7 @@ export async function applyReceipts(
  */
 export async function resolveStatus(
   tx: ReadTransaction,
-  { chat, status }: Message,
+  { chat, status }: MessageRow,
   messageRef: Cursor,
   serverStatus: Status,
 ): Promise<DeliveryStatus> {
@@ -81,7 +78,7 @@ export async function resolveStatus(
 /** Advances the status of an outgoing message, unless that would be a regression. */
 export function advanceStatus(
   tx: WriteTransaction,
-  message: Message,
+  message: MessageRow,
   receiptType: ReceiptType,
 ): void {
   if (message.status)
@@ -98,11 +95,11 @@ export function advanceStatus(
  */
 export function enqueueStatusQuery(
   tx: WriteTransaction,
-  { chat, sortKey, id, messageRef, sentAtMs, queuePosition, isImported }: Message,
+  { chat, localId, id, messageRef, sentAtMs, queuePosition, isImported }: MessageRow,
 ): void {
   if (!messageRef || sentAtMs === undefined || queuePosition || isImported) return
   tx.put('outbox', {
-    sortKey,
+    localId,
     id,
     to: chat,
     kind: Kind.UNSPECIFIED,
@@ -188,11 +185,11 @@ async function getWatermark(
 async function messagesInRange(
   tx: ReadTransaction,
   { chat, incarnation, first, last }: ReceiptRange,
-): Promise<Message[]> {
+): Promise<MessageRow[]> {
   const key = (seq: number) => messageRefKey(chat, true, { incarnation, seq })
   const refs = await tx.scan('messageRefs', { first: key(first), last: key(last) })
-  const messages = refs.map(async ({ sortKey, seq }) => {
-    const message = sortKey === undefined ? undefined : await tx.get('messages', [chat, sortKey])
+  const messages = refs.map(async ({ localId, seq }) => {
+    const message = localId === undefined ? undefined : await tx.get('messages', [chat, localId])
     const isInRange =
       message?.isOwn &&
       message.messageRef?.incarnation === incarnation &&
@@ -204,27 +201,24 @@ async function messagesInRange(
 
 /**
  * Handles missed receipts, any of which may have reported that a message expired. Queues a status
- * query for each message whose status is not final, and returns the ids of their chats.
+ * query for each message whose status is not final.
  */
-async function queryPendingStatuses(tx: WriteTransaction): Promise<string[]> {
-  const chats = new Set<string>()
+async function queryPendingStatuses(tx: WriteTransaction): Promise<void> {
   for (const { id: to } of await tx.scan('chats')) {
     for await (const message of newestFirst(tx, to)) {
       const { status } = message
       if (!status || !TRANSITIONS[status.type] || (await isQueuedForResend(tx, message))) continue
       if (status.type === 'accepted') tx.put('messages', { ...message, isStatusUnknown: true })
       enqueueStatusQuery(tx, message)
-      chats.add(to)
     }
   }
-  return [...chats]
 }
 
 async function isQueuedForResend(
   tx: ReadTransaction,
-  { chat, sortKey }: Message,
+  { chat, localId }: MessageRow,
 ): Promise<boolean> {
-  return (await tx.get('outbox', [chat, sortKey]))?.isResend === true
+  return (await tx.get('outbox', [chat, localId]))?.isResend === true
 }
 
 /** Returns the status after a receipt, or `status` itself if the receipt does not advance it. */

@@ -2,7 +2,8 @@
 
 import type { MessageInitShape } from '@bufbuild/protobuf'
 import type { ReportedMessageSchema } from '../gen/roost/v1/messaging_pb.js'
-import { isGroup, type Message } from './store.js'
+import { isGroup } from './ids.js'
+import type { Message } from './types.js'
 
 // These limits add up to less than the server's 64 KiB, so that no message is too large to report.
 const TEXT_CHARS_MAX = 8_000

@@ -3,29 +3,33 @@
  *
  * Messages keep their ids and send times, so the server deduplicates those that the backup contains
  * and recipients deduplicate the rest. Bodies are rebuilt from the current state of the chat, so
- * edited or deleted text is never resent.
+ * edited or deleted text is never resent. A body can then be newer than its send, so it does not go
+ * to a group that has regained any member who is known to have been removed.
  */
 
 import { Kind, Relation, type Welcome } from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody } from './body.js'
+import { excludedMembers } from './groups.js'
+import { isGroup } from './ids.js'
 import { storeCursor } from './inbox.js'
-import { findReferenced } from './messages.js'
+import { findReferenced, getOrCreateChat } from './messages.js'
+import { newestPlaced, parseOrder } from './order.js'
 import { rejectOversizedEdits } from './outbox.js'
 import { getConfirmed } from './revisions.js'
-import { fromWire } from './session.js'
+import { covers, fromWire } from './session.js'
 import {
   type AcceptedMessage,
-  type Content,
+  type ChatRow,
   getMetadata,
-  isGroup,
   type KeyRange,
-  type Message,
+  type MessageRow,
   type OutboxRow,
   PRIMARY_KEYS,
   type ReadTransaction,
   setMetadata,
   type WriteTransaction,
 } from './store.js'
+import type { Content, Cursor } from './types.js'
 
 /** Messages accepted up to this long before a backup are also resent, to allow for clock skew. */
 const CLOCK_SKEW_MARGIN_MS = 300_000
@@ -41,7 +45,7 @@ export async function applyWelcome(
   nowMs: number,
 ): Promise<boolean> {
   // The server accepted this device, so any earlier removal was undone by a restore.
-  tx.delete('metadata', 'isRemoved')
+  if (await getMetadata(tx, 'isRemoved')) tx.delete('metadata', 'isRemoved')
   // An unnecessary write that succeeds would hide that the store is too full for messages.
   const historyMs = Number(welcome.historyMs)
   if (historyMs !== ((await getMetadata(tx, 'serverHistoryMs')) ?? 0))
@@ -90,7 +94,7 @@ export async function applyWelcome(
   for (const chat of await tx.scan('chats')) {
     for (const removal of chat.removals ?? []) removal.isInDoubt ||= removal.removedAtMs >= sinceMs
     // Read marks sent after the backup were lost too, so send them again.
-    tx.put('chats', { ...chat, readUpTo: undefined })
+    tx.put('chats', { ...chat, needsReadMark: chat.readPosition !== undefined })
   }
   return true
 }
@@ -109,19 +113,13 @@ export async function listSendable(
   const blockedChats = new Set<string>()
   const uploads = (await tx.scan('transfers', range)).filter(({ type }) => type === 'upload')
   for (const row of await tx.scan('outbox', range)) {
-    const { to, sortKey, relatesTo, statusOf } = row
+    const { to, localId, relatesTo, statusOf } = row
     if (blockedChats.has(to) || row.waitsFor !== undefined) continue
-    const chat = isGroup(to) ? await tx.get('chats', to) : undefined
-    const removals = chat?.removals?.filter((other) => other.isInDoubt && other.sortKey < sortKey)
-    if (chat?.incarnation) {
-      const incarnation = chat.incarnation - Number(sortKey < (chat.recreatedAt ?? 0))
-      row.lastRemoval ??= { incarnation, seq: 0 }
-    }
-    if (removals?.length) row.excluded = removals.map(({ user }) => user)
+    await addPosition(tx, row)
     const target = relatesTo && (await findReferenced(tx, to, me, relatesTo))
     const waitsForTarget =
-      target && target.sortKey < sortKey && (await tx.get('outbox', [to, target.sortKey]))?.isResend
-    const waitsForFile = uploads.some((upload) => upload.chat === to && upload.sortKey <= sortKey)
+      target && target.localId < localId && (await tx.get('outbox', [to, target.localId]))?.isResend
+    const waitsForFile = uploads.some((upload) => upload.chat === to && upload.localId <= localId)
     // Revisions and status queries do not appear as messages in the chat, so they can be sent ahead
     // of a new file that is still uploading.
     const canSkipUploads =
@@ -135,6 +133,31 @@ export async function listSendable(
       )
   }
   return sendableRows
+}
+
+/** Adds the fields that determine where a message appears, and who must not read it. */
+async function addPosition(tx: ReadTransaction, row: OutboxRow): Promise<void> {
+  const { to, localId, isResend } = row
+  const message = await tx.get('messages', [to, localId])
+  if (isResend) row.originalOrder = message?.order?.seq
+  if (!isGroup(to)) {
+    if (message && !isResend) row.afterOrder = parseOrder(await newestPlaced(tx, to)).seq
+    return
+  }
+  const chat = await getOrCreateChat(tx, to)
+  row.lastRemoval ??= intendedGroup(chat, localId)
+  // For a resend with its original text, `lastRemoval` covers the removals before that text.
+  if (!isResend || row.isRevised || message?.isEdited) row.excluded = excludedMembers(chat)
+}
+
+/** Returns the `Send.last_removal` that ties a send to the group for which it was written. */
+function intendedGroup(
+  { incarnation, recreatedAt = 0 }: ChatRow,
+  localId: number,
+): Cursor | undefined {
+  return incarnation
+    ? { incarnation: incarnation - Number(localId <= recreatedAt), seq: 0 }
+    : undefined
 }
 
 function difference<Restore extends { id: string }>(
@@ -182,12 +205,24 @@ async function resendSince(tx: WriteTransaction, me: string, sinceMs: number): P
     // If a message's deletion will also be sent, resend the message first with an empty body. A
     // group rejects a deletion whose target message was lost in the restore.
     if (!content || (content.type === 'deleted' && !deletedIds.has(row.id))) continue
-    tx.put('outbox', { ...row, ...encodeBody(content), isResend: true })
+    const relation = row.relatesTo?.relation
+    const isRevised = relation === Relation.EDIT || relation === Relation.REACTION
+    tx.put('outbox', { ...row, ...encodeBody(content), isResend: true, isRevised })
   }
-  // The restore may also have lost the files of unconfirmed messages, so upload them again.
-  for (const { to, sortKey, kind, relatesTo } of await tx.scan('outbox')) {
+  for (const row of await tx.scan('outbox')) {
+    const { to, localId, kind, relatesTo } = row
+    // The restore may also have lost the files of unconfirmed messages, so upload them again.
     if (kind === Kind.FILE)
-      tx.put('transfers', { chat: to, sortKey, type: 'upload', owner: me, relatesTo })
+      tx.put('transfers', { chat: to, localId, type: 'upload', owner: me, relatesTo })
+    const chat = await getOrCreateChat(tx, to)
+    const { lastRemoval } = chat
+    const intended = row.lastRemoval ?? intendedGroup(chat, localId) ?? lastRemoval
+    const isRevised = row.isRevised || (await tx.get('messages', [to, localId]))?.isEdited
+    if (isRevised && lastRemoval && intended?.incarnation === lastRemoval.incarnation)
+      tx.put('outbox', {
+        ...row,
+        lastRemoval: covers(intended, lastRemoval) ? intended : lastRemoval,
+      })
   }
 }
 
@@ -198,15 +233,17 @@ async function resendSince(tx: WriteTransaction, me: string, sinceMs: number): P
 async function currentContent(
   tx: ReadTransaction,
   me: string,
-  { to, sortKey, id, relatesTo }: AcceptedMessage,
+  { to, localId, id, relatesTo }: AcceptedMessage,
 ): Promise<Content | undefined> {
   if (!relatesTo || relatesTo.relation === Relation.REPLY) {
-    const message = await tx.get('messages', [to, sortKey])
+    const message = await tx.get('messages', [to, localId])
     return message?.id === id && message.status?.type !== 'expired' ? message.content : undefined
   }
   if (relatesTo.relation === Relation.DELETION) return { type: 'text', text: '' }
   const target = await findReferenced(tx, to, me, relatesTo)
-  const { content, reactions } = target ? await getConfirmed(tx, target) : ({} as Partial<Message>)
+  const { content, reactions } = target
+    ? await getConfirmed(tx, target)
+    : ({} as Partial<MessageRow>)
   if (!content || !('text' in content)) return undefined
   return {
     type: 'text',

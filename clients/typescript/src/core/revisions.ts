@@ -8,10 +8,10 @@
 import { getTextEncoding } from '@bufbuild/protobuf/wire'
 import { Relation } from '../gen/roost/v1/messaging_pb.js'
 import { isEmoji } from './content.js'
+import { isGroup } from './ids.js'
 import {
   getMetadata,
-  isGroup,
-  type Message,
+  type MessageRow,
   type OutboxRow,
   type ReadTransaction,
   type Revision,
@@ -31,10 +31,10 @@ export const JUMP_SEQS_MIN = 2 ** 31
  * would replace.
  */
 export function revise(
-  original: Message,
+  original: MessageRow,
   { relation, by, text, version }: Revision,
   me: string,
-): Message {
+): MessageRow {
   const { content, author, chat, versions } = original
   if (content.type === 'deleted') return original
   // In a group, the server checks that the sender is the author or an admin.
@@ -68,18 +68,21 @@ export function revise(
 export async function rebase(
   tx: WriteTransaction,
   chatId: string,
-  sortKey: number,
+  localId: number,
   revision: Revision | undefined,
   answered?: OutboxRow,
 ): Promise<void> {
-  const stored = await tx.get('messages', [chatId, sortKey])
+  const stored = await tx.get('messages', [chatId, localId])
   if (!stored) return
   const me = (await getMetadata(tx, 'account'))?.user ?? ''
   const rows = await pendingRevisions(tx, stored)
-  const isFirst = answered?.original && answered.sortKey < (rows[0]?.sortKey ?? Infinity)
+  const isFirst = answered?.original && answered.localId < (rows[0]?.localId ?? Infinity)
   const confirmed = revert(stored, isFirst ? answered : rows[0])
   let message = revision ? revise(confirmed, revision, me) : confirmed
-  if (message.content.type === 'deleted') await deleteFile(tx, confirmed)
+  if (message.content.type === 'deleted') {
+    await deleteFile(tx, confirmed)
+    message = { ...message, isUnread: false }
+  }
   for (const row of rows) {
     tx.put('outbox', { ...row, original: message })
     message = revise(message, toRevision(row, me), me)
@@ -90,12 +93,12 @@ export async function rebase(
 }
 
 /** Returns a message without the revisions that are in the outbox. */
-export async function getConfirmed(tx: ReadTransaction, message: Message): Promise<Message> {
+export async function getConfirmed(tx: ReadTransaction, message: MessageRow): Promise<MessageRow> {
   return revert(message, (await pendingRevisions(tx, message))[0])
 }
 
 /** Deletes a message's file, and the text that its pending revisions keep for a rollback. */
-export async function forgetOriginals(tx: WriteTransaction, message: Message): Promise<void> {
+export async function forgetOriginals(tx: WriteTransaction, message: MessageRow): Promise<void> {
   const rows = await pendingRevisions(tx, message)
   for (const { original: _, ...row } of rows) tx.put('outbox', row)
   await deleteFile(tx, revert(message, rows[0]))
@@ -121,14 +124,14 @@ function isNewer(chat: string, version: Version, last: Version): boolean {
 
 async function pendingRevisions(
   tx: ReadTransaction,
-  { chat, sortKey }: Message,
+  { chat, localId }: MessageRow,
 ): Promise<OutboxRow[]> {
-  const rows = await tx.scan('outbox', { first: [chat, sortKey], last: [chat, Infinity] })
-  return rows.filter(({ original }) => original?.sortKey === sortKey)
+  const rows = await tx.scan('outbox', { first: [chat, localId], last: [chat, Infinity] })
+  return rows.filter(({ original }) => original?.localId === localId)
 }
 
 /** Returns `message` with the fields that revisions change as they were before `row`. */
-export function revert(message: Message, row: OutboxRow | undefined): Message {
+export function revert(message: MessageRow, row: OutboxRow | undefined): MessageRow {
   if (!row?.original) return message
   const { content, isEdited, reply, reactions } = row.original
   const current = message.content

@@ -28,17 +28,12 @@ import {
   type Welcome,
   type Cursor as WireCursor,
 } from '../gen/roost/v1/messaging_pb.js'
-
-/** A position in a user's queue or in a group. */
-export interface Cursor {
-  incarnation: number
-  seq: number
-}
+import type { Cursor } from './types.js'
 
 /** A message to be sent to the server. */
 export interface OutgoingMessage {
   /** Key in the store. Increases within each conversation. */
-  sortKey: number
+  localId: number
   id: string
   to: string
   kind: Kind
@@ -65,6 +60,9 @@ export interface OutgoingMessage {
   lastRemoval?: Cursor
   /** For a group message after a restore: the removed members, who must not read it. */
   excluded?: string[]
+  /** See `Send.after_order` and `Send.original_order`. */
+  afterOrder?: number
+  originalOrder?: number
 }
 
 /** Credentials and stored state of the device that opens the session. */
@@ -91,8 +89,8 @@ export type Effect =
   | { type: 'acknowledged'; cursor: Cursor }
   /** Store these receipts, then call `acknowledgeReceipts`. */
   | { type: 'receipts'; receipts: Receipts }
-  /** The server has given its final response to a read mark. */
-  | { type: 'read'; from: string; upTo: Cursor }
+  /** The server has responded to a read mark. Unless that is final, send the mark again later. */
+  | { type: 'read'; from: string; isFinal: boolean }
   | { type: 'ephemeral'; event: EphemeralEvent }
   /**
    * The session is over. If `goodbye` is unset, either the connection is dead or the client needs a
@@ -142,7 +140,7 @@ class SendQueue {
 
   add(message: OutgoingMessage): void {
     this.unsent.splice(
-      this.unsent.findLastIndex((other) => other.sortKey < message.sortKey) + 1,
+      this.unsent.findLastIndex((other) => other.localId < message.localId) + 1,
       0,
       message,
     )
@@ -218,10 +216,10 @@ export class Session {
    * Reports that the user has read the conversation with `from` up to `upTo`. This device must
    * already have acknowledged that position.
    */
-  markRead(from: string, upTo: Cursor, messageRef?: Cursor): Effect {
+  markRead(from: string, upTo: Cursor, messageRef?: Cursor, isPrivate = false): Effect {
     return write({
       case: 'read',
-      value: { from, upTo: toWire(upTo), messageRef: messageRef && toWire(messageRef) },
+      value: { from, upTo: toWire(upTo), messageRef: messageRef && toWire(messageRef), isPrivate },
     })
   }
 
@@ -254,12 +252,8 @@ export class Session {
         // If the acknowledgment was rejected, reconnect: the next hello sends the cursor again.
         if (frame.value.error || !frame.value.cursor) return [{ type: 'ended' }]
         return [{ type: 'acknowledged', cursor: fromWire(frame.value.cursor) }]
-      case 'read': {
-        const { from, upTo, error } = frame.value
-        // After a retryable rejection, do nothing: the chat's next read mark or the next session
-        // makes up for it.
-        return upTo && !error?.retryable ? [{ type: 'read', from, upTo: fromWire(upTo) }] : []
-      }
+      case 'read':
+        return [{ type: 'read', from: frame.value.from, isFinal: !frame.value.error?.retryable }]
       case 'ephemeral':
         return [{ type: 'ephemeral', event: frame.value }]
       case 'goodbye':
@@ -427,6 +421,8 @@ export class Session {
         relatesTo,
         lastRemoval,
         excluded,
+        afterOrder: BigInt(message.afterOrder ?? 0),
+        originalOrder: BigInt(message.originalOrder ?? 0),
         producerId: queue.producerId,
         position,
         sentAtMs: BigInt(sentAtMs),

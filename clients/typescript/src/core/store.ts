@@ -8,68 +8,58 @@
 
 import type { Relation } from '../gen/roost/v1/messaging_pb.js'
 import type { HistorySignalRow, HistoryTransferRow } from './history_rows.js'
-import type { Cursor, OutgoingMessage } from './session.js'
+import type { OutgoingMessage } from './session.js'
+import type { Cursor, DeliveryStatus, Failure, Group, Message } from './types.js'
 
-/** Local state of a conversation with a user or group. */
-export interface Chat {
-  /** The user or group id. */
+/** The stored state of a chat; see `Chat`. */
+export interface ChatRow {
   id: string
-  /** Time of the last message, in milliseconds since the Unix epoch. Used to sort chats. */
   timestampMs: number
-  /** Sort key of the last displayed message. */
-  lastSortKey?: number
-  /** Number of unread messages. */
-  unread: number
-  /** Position of the last incoming message. Seq 0 in an accepted group that has none yet. */
+  /** The highest local id ever used, even if its message has been deleted. */
+  localIdMax?: number
   lastIncoming?: ReadPosition
-  /** Sort key of the last message that the server has confirmed as read. */
-  readUpTo?: number
-  /** Text that the user has typed but not sent. */
+  /** The position up to which the user has read. */
+  readPosition?: ReadPosition
+  /** The highest read mark of another device. It also applies to messages imported later. */
+  readElsewhere?: Cursor
+  /** Whether the server has yet to confirm `readPosition`. */
+  needsReadMark?: boolean
   draft?: string
-  /** This and the next two follow from `state`, so change them only with `Roost.updateChat`. */
-  isPinned?: boolean
-  isMuted?: boolean
-  isArchived?: boolean
   /** The part that all of the user's devices share. */
   state?: SharedState
-  /** Messages from this sort key on may have been cleared on another device. */
+  /** Messages from this local id on may have been cleared on another device. */
   clearingFrom?: number
   /** The highest `sentAtMs` of the user's own messages. */
   lastSentMs?: number
-  /** Whether this device knows only the chat's state. It is not listed until it has a message. */
-  isHidden?: boolean
-  /** Sort key of the last message that `Roost.onMessage` has handled. */
+  /** Local id of the last message that a bot has handled. */
   handledUpTo?: number
-  /**
-   * Sort key of this device's last reaction, edit, deletion or history signal. Those are not stored
-   * as messages.
-   */
-  lastRevisionKey?: number
-  /** Id of the non-contact who added this user to the group. */
   addedBy?: string
-  /** Whether only admins may post in this group. */
-  onlyAdminsPost?: boolean
   /** Total size of the files in unread messages, in bytes. */
   unreadBytes?: number
-  /** Whether this user has sent a message in this chat. */
   hasSentMessage?: boolean
-  /**
-   * Whether this is a pending message request: a non-contact sent a message or added this user to
-   * the group.
-   */
+  /** Unset while that is unknown, as is `hasLeft`. An archive supplies such values. */
   isMessageRequest?: boolean
-  /** Whether the user has accepted this group, and the server has not confirmed a read mark since. */
-  isAcceptancePending?: boolean
-  /** Whether the user is no longer a member of the group. */
   hasLeft?: boolean
-  /** How the user last emptied this chat. A deleted chat is hidden until it has a new message. */
-  emptiedAs?: 'cleared' | 'deleted'
   /** The members whom someone has removed and nobody has added since, oldest first. */
   removals?: Removal[]
+  /** The group's newest change that is known to have removed a member, or by which one has left. */
+  lastRemoval?: Cursor
   /** The incarnation of a user's group. Anyone can take over the address of a deleted one. */
   incarnation?: number
-  /** Sends below this sort key were written for an earlier incarnation. */
+  /** Sends up to this local id were written for an earlier incarnation. */
   recreatedAt?: number
+  /** See `derived.ts`, which sets these fields when a transaction ends. */
+  derived?: {
+    unread: number
+    /** Local id of the message that is displayed last. */
+    lastLocalId?: number
+    /** Set while the chat is listed. */
+    sortKey?: string
+    /** 1 if the chat is archived, and otherwise 0. */
+    folder: number
+    /** Set while the chat has unread messages and is not muted. */
+    alertingId?: string
+  }
 }
 
 /** See `ChatState` in `messaging.proto`. */
@@ -94,8 +84,6 @@ export interface Removal {
   user: string
   /** In milliseconds since the Unix epoch on the server's clock. */
   removedAtMs: number
-  /** The user must not read what has a higher sort key. */
-  sortKey: number
   /**
    * Whether a restore may have undone the removal. If the user is a member again, the server
    * rejects this device's messages until they are removed again.
@@ -105,99 +93,18 @@ export interface Removal {
 
 /** The position of an incoming message, as needed to report it as read. */
 export interface ReadPosition {
-  sortKey: number
-  /** Position in this user's queue. */
+  /** Position in this user's queue. Its seq is 0 for a mark that only accepts a group. */
   queuePosition: Cursor
-  /** Unset for a mark that only accepts a group. */
   messageRef?: Cursor
 }
 
 /** A status that a receipt can report. */
-export type ReceiptType = 'delivered' | 'read' | 'expired'
-
-/**
- * Delivery status of an outgoing message: `queued` (stored locally), `accepted` (on the disks of a
- * majority of replicas), then `delivered` and `read`, or `expired`.
- */
-export type DeliveryStatus =
-  | { type: 'queued' | 'accepted' | ReceiptType }
-  /**
-   * This device was removed from its account before the server responded, so the message may or may
-   * not have been accepted. It is never resent automatically.
-   */
-  | { type: 'unknown' }
-  /** `code` is a protocol `Code`. */
-  | { type: 'rejected'; code: number }
-
-/** The displayable content of a message. */
-export type Content =
-  | { type: 'text'; text: string }
-  | { type: 'file'; file: FileInfo; text: string }
-  /**
-   * A message of a type that an app defines. Show `text` if you do not know `customType`. Any user
-   * can send any payload, so validate it.
-   */
-  | { type: 'custom'; customType: string; payload: string; text: string }
-  | { type: 'deleted'; isBySelf?: boolean }
-  /**
-   * The message was edited or deleted before this device received it. The edit or deletion follows
-   * in the queue.
-   */
-  | { type: 'redacted' }
-  /** A message that is invalid, or that only a newer client can display. */
-  | { type: 'unsupported' }
-  /** A change to a group. */
-  | { type: 'group'; change: GroupChange }
-  /**
-   * Messages that this device will never receive, because they expired or were evicted from a full
-   * queue. With `isRollback`, the server was rolled back to an earlier state, so messages may or
-   * may not be missing. Only in `SYSTEM_CHAT`.
-   */
-  | { type: 'gap'; isRollback?: boolean }
-  /** A change to this user's account. Only in `SYSTEM_CHAT`. */
-  | { type: 'account'; change: AccountChange }
-
-/** A security-relevant change to the user's account. */
-export interface AccountChange {
-  type: 'device-added' | 'device-removed' | 'lock-set' | 'lock-removed' | 'signed-in-again'
-  /**
-   * Name of the device that was added or removed, or that changed the registration lock. Empty if
-   * an administrator made the change.
-   */
-  device: string
-}
-
-/** Metadata of a message's file. */
-export interface FileInfo {
-  /** Id of the user who uploaded the file. */
-  owner: string
-  /** The file's id on the server. Empty until the upload is complete. */
-  id: string
-  name: string
-  /** MIME type, such as `image/jpeg`. */
-  mimeType: string
-  sizeBytes: number
-  /** SHA-256 of the content. */
-  digest?: Uint8Array
-  /** A small JPEG to display until the file is downloaded. */
-  thumbnail?: Uint8Array
-  /** Image dimensions in pixels. Either both or neither are set. */
-  width?: number
-  height?: number
-  /** Length of audio or video, in milliseconds. */
-  durationMs?: number
-  /** Set for a voice message: up to 64 amplitudes from 0 to 255. */
-  waveform?: Uint8Array
-  /** Whether the content is on this device. */
-  isDownloaded?: boolean
-  /** Whether the server no longer has the file. */
-  isExpired?: boolean
-}
+export type ReceiptType = Extract<DeliveryStatus['type'], 'delivered' | 'read' | 'expired'>
 
 /** The content of a message's file. */
 export interface FileContent {
   chat: string
-  sortKey: number
+  localId: number
   bytes: Uint8Array
 }
 
@@ -209,7 +116,7 @@ export interface FileChunk extends FileContent {
 /** A pending operation on a message's file. */
 export interface Transfer {
   chat: string
-  sortKey: number
+  localId: number
   /**
    * `release` notifies the server that this device no longer needs the file. `cancel` deletes an
    * upload whose message was never sent.
@@ -222,68 +129,25 @@ export interface Transfer {
   relatesTo?: RelatesTo
 }
 
-/** A change to a group's name, members or settings. */
-export interface GroupChange {
-  /** Id of the user who made the change. */
-  by: string
-  name?: string
-  /** Set if the change restricts posting to admins or lifts that restriction. */
-  onlyAdminsPost?: boolean
-  /** Set if a moderator has muted this user, or with 0, lifted the mute; see `Group.muteEndsMs`. */
-  muteEndsMs?: number
-  added: string[]
-  removed: string[]
-}
+type RequiredField = 'chat' | 'localId' | 'id' | 'author' | 'isOwn' | 'timestampMs' | 'content'
 
-/** A stored message or system event. */
-export interface Message {
-  /** Id of the user or group. */
-  chat: string
-  /** Orders the messages within a chat. Never changes. */
-  sortKey: number
-  id: string
-  /** Id of the sender. Empty in `SYSTEM_CHAT`. */
-  author: string
-  /** Whether this user sent the message, from any device. */
-  isOwn: boolean
-  /** When the message was written, in milliseconds since the Unix epoch. */
-  timestampMs: number
-  /**
-   * The server's time when the author's device first sent the message, in milliseconds since the
-   * Unix epoch. Unset until it is accepted.
-   */
-  sentAtMs?: number
-  content: Content
-  /**
-   * Identifies this message in its chat, together with its author. Receipts, replies, reactions,
-   * edits and deletions use it.
-   */
-  messageRef?: Cursor
-  /** Position in this user's queue. Unset for notices and for messages sent by this device. */
-  queuePosition?: Cursor
-  /** For a group change, the position of its notice in this user's queue. */
-  noticePosition?: Cursor
-  /** Whether the message is history: from another device, an archive file or the server. */
-  isImported?: boolean
-  /** Set only for outgoing messages. */
-  status?: DeliveryStatus
-  /**
-   * Whether this outgoing message may have expired unnoticed, because this device missed some
-   * receipts. While set, cumulative receipts (watermarks) do not change its status.
-   */
-  isStatusUnknown?: boolean
-  /** Group members who did not get this outgoing message because their queues were full. */
-  notDeliveredTo?: string[]
-  isEdited?: boolean
+/** A stored message or system event; see `Message`. */
+export interface MessageRow
+  extends Pick<Message, RequiredField>,
+    Partial<Omit<Message, RequiredField | 'text' | 'reply'>> {
+  /** The position that the server has given it: `Envelope.order`, and a group's incarnation. */
+  order?: Cursor
+  /** For a group change, the ref of its notice. */
+  noticeRef?: Cursor
   /**
    * The quoted message. Its content is not copied, so deleting it also removes the quote. If it was
-   * not on this device when the reply was stored, `messageRef` is set instead of `sortKey`.
+   * not on this device when the reply was stored, `messageRef` is set instead of `localId`.
    */
-  reply?: { author: string; sortKey?: number; messageRef?: Cursor }
-  /** Reaction emoji, keyed by the id of the user who reacted. */
-  reactions?: Record<string, string>
+  reply?: { author: string; localId?: number; messageRef?: Cursor }
   /** The version of each user's last reaction, and under the key `''`, of the last edit. */
   versions?: Record<string, Version>
+  /** Like `sortKey`, this is derived; see `derived.ts`. It equals `sortKey` while `isUnread`. */
+  unreadKey?: string
 }
 
 /** Orders the reactions or edits of one user. */
@@ -293,7 +157,7 @@ export interface Version {
   sentAtMs: number
 }
 
-/** The `side` under which group changes are indexed by `Message.noticePosition`. */
+/** The `side` under which group changes are indexed by `MessageRow.noticeRef`. */
 export const NOTICE_SIDE = 2
 
 /** A row of the index that maps message refs to stored messages. */
@@ -303,7 +167,7 @@ export interface MessageRefRow {
   side: 0 | 1 | typeof NOTICE_SIDE
   incarnation: number
   seq: number
-  sortKey?: number
+  localId?: number
   /** Reactions, edits and deletions that arrived before the message's send response. */
   pendingRevisions?: Revision[]
   /** Revisions of a message that is not on this device, to apply if it is imported. */
@@ -345,9 +209,11 @@ export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
    * For a reaction, edit or deletion: the target message before the change, kept so that the change
    * can be rolled back if the server rejects it.
    */
-  original?: Message
-  /** The sort key of the send whose response will supply the ref in `relatesTo`. */
+  original?: MessageRow
+  /** The local id of the send whose response will supply the ref in `relatesTo`. */
   waitsFor?: number
+  /** For a resend: whether its text may be newer than the send that it repeats. */
+  isRevised?: boolean
   /** Whether another row's `waitsFor` refers to this one. */
   isAwaited?: boolean
 }
@@ -357,7 +223,7 @@ export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
  * from a backup. The content is not included.
  */
 export interface AcceptedMessage
-  extends Pick<OutboxRow, 'to' | 'sortKey' | 'id' | 'sentAtMs' | 'relatesTo' | 'lastRemoval'> {
+  extends Pick<OutboxRow, 'to' | 'localId' | 'id' | 'sentAtMs' | 'relatesTo' | 'lastRemoval'> {
   /** When the response arrived, in milliseconds since the Unix epoch on the server's clock. */
   acceptedAtMs: number
 }
@@ -372,11 +238,11 @@ export interface DedupEntry {
   author: string
   device: number
   id: string
-  sortKey: number
+  localId: number
 }
 
 /** Credentials of one device of an account. */
-export interface Account {
+export interface Credentials {
   user: string
   /** The device's number within the account. */
   device: number
@@ -387,7 +253,7 @@ export interface Account {
 
 /** The values in the `metadata` table, keyed by name. */
 export interface Metadata {
-  account: Account
+  account: Credentials
   /** The number of `MIGRATIONS` that the rows reflect. Set together with `account`. */
   version: number
   /** Set while the app has turned automatic downloads off. */
@@ -434,46 +300,70 @@ export interface Metadata {
   nodes: string[]
   /** The devices that have recently asked for this device's chats. */
   historyRequests: { peer: number; atMs: number }[]
+  lastFailureId: number
+  /** Devices that have signed out without the server's confirmation. Signing out keeps this. */
+  signOuts: { user: string; device: number; keyHash: Uint8Array }[]
+  /** The ids of the requests whose outcome is unknown, by a hash of their arguments. */
+  requestIds: { hash: string; id: string; createdMs: number }[]
   /** The secret in the QR code that this device last displayed. */
   linkSecret: { secret: Uint8Array; expiresAtMs: number }
 }
 
-/** Cached profile and contact state of a user or group. */
-export interface CachedProfile {
+/** The stored profile and contact state of a user or group; see `Profile`. */
+export interface ProfileRow {
   id: string
   name: string
-  /** This user's own name for them, from the contact list; may be empty. */
   contactName?: string
-  /** An image of at most 1,024 × 1,024 pixels. */
   avatar?: Uint8Array
-  /** Whether a message from this service account has been received. */
+  /** The id of the avatar on the server. */
+  avatarId?: string
+  /** The id of the last avatar downloaded. If that was unsafe, `avatar` is unset. */
+  downloadedAvatarId?: string
   hasReceivedMessage?: boolean
-  /**
-   * Whether a contact or service account has the same name, ignoring case, spacing and punctuation.
-   */
-  isNameAmbiguous?: boolean
-  /** When the profile was fetched, in milliseconds since the Unix epoch. */
-  fetchedAtMs: number
-  /**
-   * Whether this user has messaged them, accepted their message request, or added them as a
-   * contact.
-   */
+  /** Unset until the profile is first fetched, and 0 if it is outdated. */
+  fetchedAtMs?: number
+  lastSeenMs?: number
+  contactsOnly?: boolean
+  isUnlisted?: boolean
   isContact?: boolean
-  /** Whether this user has blocked them. */
   isBlocked?: boolean
-  /** Whether this user can see their presence. */
   isSubscribed?: boolean
-  /** Whether this user's request to see their presence is pending. */
   isPendingOut?: boolean
-  /** Whether their request to see this user's presence is pending. */
   isPendingIn?: boolean
-  /** Whether they can see this user's presence. Unset until that is first granted. */
   isSubscriber?: boolean
   /**
    * Whether the four presence flags above may be outdated, because the queue had a gap or a restore
    * rolled back changes.
    */
   isStale?: boolean
+  /** The folded name of a contact or service account. It is derived; see `derived.ts`. */
+  trustedName?: string
+}
+
+/** A stored group. Its name and avatar are in its profile. */
+export interface GroupRow extends Omit<Group, 'name'> {
+  /** Unset until the members are first fetched. */
+  fetchedAtMs?: number
+}
+
+/** A queued request for something that screens read from the store; see `fetches.ts`. */
+export interface Fetch {
+  kind: 'group' | 'profile' | 'avatar'
+  id: string
+  /** Lower ranks go first. */
+  rank: number
+  /** 0, or the time of the next attempt. */
+  dueMs: number
+  attempts: number
+  /** Changes when the response to a request in flight may be outdated. */
+  token: number
+}
+
+/** The local ids up to which a chat's messages have alerted the user, and were dismissed. */
+export interface AlertState {
+  chat: string
+  alertedUpTo?: number
+  dismissedUpTo?: number
 }
 
 export type MetadataRow = {
@@ -483,14 +373,18 @@ export type MetadataRow = {
 /** Row type of each table. */
 export interface Tables {
   metadata: MetadataRow
-  chats: Chat
-  messages: Message
+  chats: ChatRow
+  messages: MessageRow
   messageRefs: MessageRefRow
   receiptRanges: ReceiptRange
   outbox: OutboxRow
   accepted: AcceptedMessage
   dedup: DedupEntry
-  profiles: CachedProfile
+  profiles: ProfileRow
+  groups: GroupRow
+  fetches: Fetch
+  failures: Failure
+  alerts: AlertState
   files: FileContent
   transfers: Transfer
   fileChunks: FileChunk
@@ -505,22 +399,41 @@ export type Key = string | number | (string | number)[]
 export const PRIMARY_KEYS = {
   metadata: 'name',
   chats: 'id',
-  messages: ['chat', 'sortKey'],
+  messages: ['chat', 'localId'],
   messageRefs: ['chat', 'side', 'incarnation', 'seq'],
   receiptRanges: ['chat', 'incarnation', 'receiptType', 'last'],
-  outbox: ['to', 'sortKey'],
-  accepted: ['acceptedAtMs', 'to', 'sortKey'],
+  outbox: ['to', 'localId'],
+  accepted: ['acceptedAtMs', 'to', 'localId'],
   dedup: ['sentAtMs', 'chat', 'author', 'device', 'id'],
   profiles: 'id',
-  files: ['chat', 'sortKey'],
-  transfers: ['chat', 'sortKey'],
-  fileChunks: ['chat', 'sortKey', 'offset'],
+  groups: 'id',
+  fetches: ['kind', 'id'],
+  failures: 'id',
+  alerts: 'chat',
+  files: ['chat', 'localId'],
+  transfers: ['chat', 'localId'],
+  fileChunks: ['chat', 'localId', 'offset'],
   historySignals: 'seq',
   historyTransfers: 'id',
 } as const satisfies Record<Table, string | string[]>
 
+/** Secondary indexes. As in IndexedDB, an index omits the rows that lack one of its fields. */
+export const INDEXES = {
+  messagesInOrder: { table: 'messages', fields: ['chat', 'sortKey'] },
+  unreadMessages: { table: 'messages', fields: ['chat', 'unreadKey'] },
+  chatList: { table: 'chats', fields: ['derived.sortKey'] },
+  chatFolders: { table: 'chats', fields: ['derived.folder', 'derived.sortKey'] },
+  alertingChats: { table: 'chats', fields: ['derived.alertingId'] },
+  trustedNames: { table: 'profiles', fields: ['trustedName'] },
+  fetchQueue: { table: 'fetches', fields: ['dueMs', 'rank'] },
+} as const satisfies Record<string, { table: Table; fields: string[] }>
+
+export type Index = keyof typeof INDEXES
+
 /** Keys from `first` to `last`, inclusive. */
 export interface KeyRange {
+  /** Uses the keys of one of the table's indexes, which are always arrays. */
+  index?: Index
   first?: Key
   last?: Key
   reverse?: boolean
@@ -531,6 +444,8 @@ export interface KeyRange {
 export interface ReadTransaction {
   get<T extends Table>(table: T, key: Key): Promise<Tables[T] | undefined>
   scan<T extends Table>(table: T, range?: KeyRange): Promise<Tables[T][]>
+  /** Counts the rows in a range without reading them. */
+  count(table: Table, range: KeyRange): Promise<number>
 }
 
 /** Read and write access to the store. Write errors surface by the time of the commit. */
@@ -543,9 +458,26 @@ export interface WriteTransaction extends ReadTransaction {
 export interface Store {
   read<Result>(fn: (tx: ReadTransaction) => Promise<Result>): Promise<Result>
   write<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result>
-  /** Deletes all rows. */
-  clear(): Promise<void>
+  /** Replaces all rows with `metadata`. */
+  clear(metadata?: MetadataRow[]): Promise<void>
   close(): void
+}
+
+/** Returns a transaction that calls `onPut` for each row that is stored through it. */
+export function observePuts(
+  tx: WriteTransaction,
+  onPut: (table: Table, row: Tables[Table]) => void,
+): WriteTransaction {
+  return {
+    get: (table, key) => tx.get(table, key),
+    scan: (table, range) => tx.scan(table, range),
+    count: (table, range) => tx.count(table, range),
+    delete: (table, key) => tx.delete(table, key),
+    put: (table, row) => {
+      onPut(table, row)
+      tx.put(table, row)
+    },
+  }
 }
 
 /** Returns a metadata value, or `undefined` if it is not set. */
@@ -566,46 +498,20 @@ export function setMetadata<Name extends keyof Metadata>(
   tx.put('metadata', { name, value } as MetadataRow)
 }
 
-/** Id of the read-only chat that holds gap and account notices. No user or group has this id. */
-export const SYSTEM_CHAT = '~roost'
-
 /**
  * Name of the contact group whose members may not see this user's presence. It is stored on the
  * server so that all devices honor it.
  */
 export const PRESENCE_HIDDEN = 'Presence hidden'
 
-/**
- * Whether `id` is a group that the user must accept, like a message request. Groups created by an
- * application's backend do not need consent.
- */
-export const needsConsent = (id: string): boolean => isGroup(id) && !isAppGroup(id)
-
-/** Whether an id belongs to a group that only the app's backend can change. */
-export const isAppGroup = (id: string): boolean => id.startsWith('group.app.')
-
-/** Whether an id belongs to a group. */
-export const isGroup = (id: string): boolean => id.startsWith('group.')
-
-/**
- * Whether an id belongs to a service account. Only administrators can create these, so users cannot
- * impersonate them.
- */
-export const isServiceAccount = (id: string): boolean =>
-  /^(?!user\.|group\.)[a-z][a-z0-9._-]{0,63}$/.test(id)
-
-/** Updates fields of a cached profile, creating it if necessary. */
+/** Updates fields of a stored profile, creating it if necessary. */
 export async function updateProfile(
   tx: WriteTransaction,
   id: string,
-  patch: Partial<CachedProfile>,
+  patch: Partial<ProfileRow>,
 ): Promise<void> {
-  tx.put('profiles', { id, name: '', fetchedAtMs: 0, ...(await tx.get('profiles', id)), ...patch })
-}
-
-/** Whether `error` means that a write failed because storage is full. */
-export function isStoreFull(error: unknown): boolean {
-  const { name, errcode } = Object(error) as { name?: string; errcode?: number }
-  // 13 is SQLITE_FULL.
-  return name === 'QuotaExceededError' || errcode === 13
+  const old: ProfileRow = (await tx.get('profiles', id)) ?? { id, name: '' }
+  // Each write is reported to the app.
+  if (Object.entries(patch).some(([name, value]) => old[name as keyof ProfileRow] !== value))
+    tx.put('profiles', { ...old, ...patch })
 }

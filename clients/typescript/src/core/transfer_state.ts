@@ -6,18 +6,18 @@
  */
 
 import { encodeBody, isImage, mediaKind } from './body.js'
-import { imageName, PIXELS_MAX, readImageHeader } from './image_headers.js'
+import { judgeFile } from './image_headers.js'
+import { inOrder } from './order.js'
 import {
-  type Chat,
-  type Content,
+  type ChatRow,
   type FileChunk,
-  type FileInfo,
   getMetadata,
-  type Message,
+  type MessageRow,
   type ReadTransaction,
   type Transfer,
   type WriteTransaction,
 } from './store.js'
+import type { Content, FileMetadata } from './types.js'
 
 /** Larger images are downloaded only on request. */
 const AUTO_DOWNLOAD_BYTES_MAX = 16 << 20
@@ -26,6 +26,8 @@ const AUTO_DOWNLOAD_BYTES_MAX = 16 << 20
  * could trigger large downloads with a few small messages.
  */
 const UNREAD_BYTES_MAX = 64 << 20
+/** Number of recent messages whose files are downloaded when a message request is accepted. */
+const WITHHELD_SCAN_MAX = 50
 
 /**
  * Queues a received image or voice message for download, unless it exceeds the size limits, is part
@@ -33,8 +35,8 @@ const UNREAD_BYTES_MAX = 64 << 20
  */
 export async function maybeAutoDownload(
   tx: WriteTransaction,
-  { isMessageRequest, unreadBytes = 0 }: Chat,
-  { chat, sortKey, content, author, isOwn }: Message,
+  { isMessageRequest, unreadBytes = 0 }: ChatRow,
+  { chat, localId, content, author, isOwn }: MessageRow,
 ): Promise<void> {
   if (content.type !== 'file' || isMessageRequest || (!isOwn && unreadBytes > UNREAD_BYTES_MAX))
     return
@@ -49,18 +51,28 @@ export async function maybeAutoDownload(
     !(await tx.get('profiles', author))?.isBlocked &&
     !(await getMetadata(tx, 'downloadsOnlyOnRequest'))
   )
-    enqueueDownload(tx, chat, sortKey, file)
+    enqueueDownload(tx, { chat, localId, author }, file)
+}
+
+/** Queues the downloads that were withheld while a chat was a message request. */
+export async function downloadWithheld(tx: WriteTransaction, chat: ChatRow): Promise<void> {
+  let unreadBytes = 0
+  const range = { ...inOrder(chat.id), reverse: true, limit: WITHHELD_SCAN_MAX }
+  for (const message of await tx.scan('messages', range)) {
+    if (message.content.type === 'file') unreadBytes += message.content.file.sizeBytes
+    await maybeAutoDownload(tx, { ...chat, unreadBytes }, message)
+  }
 }
 
 /** Stops a message's download, if it has one. The server keeps the file for this device. */
 export async function cancelDownload(
   tx: WriteTransaction,
   chat: string,
-  sortKey: number,
+  localId: number,
 ): Promise<void> {
-  if ((await tx.get('transfers', [chat, sortKey]))?.type !== 'download') return
-  tx.delete('transfers', [chat, sortKey])
-  await takeFileChunks(tx, chat, sortKey)
+  if ((await tx.get('transfers', [chat, localId]))?.type !== 'download') return
+  tx.delete('transfers', [chat, localId])
+  await takeFileChunks(tx, chat, localId)
 }
 
 /**
@@ -70,14 +82,14 @@ export async function cancelDownload(
 export async function evictFile(
   tx: WriteTransaction,
   chat: string,
-  sortKey: number,
+  localId: number,
 ): Promise<boolean> {
-  const message = await tx.get('messages', [chat, sortKey])
-  if (message?.content.type !== 'file') return !(await tx.get('files', [chat, sortKey]))
+  const message = await tx.get('messages', [chat, localId])
+  if (message?.content.type !== 'file') return !(await tx.get('files', [chat, localId]))
   const isSent = ['accepted', 'delivered', 'read'].includes(message.status?.type ?? 'read')
-  if (!isSent || (await tx.get('transfers', [chat, sortKey]))?.type === 'upload') return false
-  await cancelDownload(tx, chat, sortKey)
-  tx.delete('files', [chat, sortKey])
+  if (!isSent || (await tx.get('transfers', [chat, localId]))?.type === 'upload') return false
+  await cancelDownload(tx, chat, localId)
+  tx.delete('files', [chat, localId])
   const file = { ...message.content.file, isDownloaded: false }
   tx.put('messages', { ...message, content: { ...message.content, file } })
   return true
@@ -85,11 +97,10 @@ export async function evictFile(
 
 export function enqueueDownload(
   tx: WriteTransaction,
-  chat: string,
-  sortKey: number,
-  { owner, id }: FileInfo,
+  { chat, localId, author: owner }: Pick<MessageRow, 'chat' | 'localId' | 'author'>,
+  { id }: FileMetadata,
 ): void {
-  tx.put('transfers', { chat, sortKey, type: 'download', owner, id })
+  tx.put('transfers', { chat, localId, type: 'download', owner, id })
 }
 
 /**
@@ -98,20 +109,21 @@ export function enqueueDownload(
  */
 export async function applyReupload(
   tx: WriteTransaction,
-  { chat, sortKey, content }: Message,
+  message: MessageRow,
   resentContent: Content,
 ): Promise<Content> {
+  const { chat, localId, content, author: owner } = message
   if (
     content.type !== 'file' ||
     resentContent.type !== 'file' ||
     resentContent.file.id === content.file.id
   )
     return content
-  const { owner, id, isExpired } = resentContent.file
+  const { id, isExpired } = resentContent.file
   if (isExpired) return content
   const file = { ...content.file, id, isExpired }
-  if (file.isDownloaded) tx.put('transfers', { chat, sortKey, type: 'release', owner, id })
-  else if (await tx.get('transfers', [chat, sortKey])) enqueueDownload(tx, chat, sortKey, file)
+  if (file.isDownloaded) tx.put('transfers', { chat, localId, type: 'release', owner, id })
+  else if (await tx.get('transfers', [chat, localId])) enqueueDownload(tx, message, file)
   return { ...content, file }
 }
 
@@ -137,28 +149,28 @@ export async function recordUploadDone(
   id: string,
   digest: Uint8Array,
 ): Promise<void> {
-  const { chat, sortKey, relatesTo } = transfer
+  const { chat, localId, relatesTo } = transfer
   const message = await messageForTransfer(tx, transfer)
   if (message?.content.type !== 'file') return
   const content: Content = { ...message.content, file: { ...message.content.file, id, digest } }
   tx.put('messages', { ...message, content })
   tx.put('outbox', {
-    ...(await tx.get('outbox', [chat, sortKey])),
-    sortKey,
+    ...(await tx.get('outbox', [chat, localId])),
+    localId,
     id: message.id,
     to: chat,
     relatesTo,
     ...encodeBody(content),
   })
-  tx.delete('transfers', [chat, sortKey])
+  tx.delete('transfers', [chat, localId])
 }
 
 /** Returns the contiguous start of a file that has partly arrived. */
 export async function readPartialFile(
   tx: ReadTransaction,
-  { chat, sortKey }: Transfer,
+  { chat, localId }: Transfer,
 ): Promise<Uint8Array[]> {
-  const range = { first: [chat, sortKey], last: [chat, sortKey, Infinity] }
+  const range = { first: [chat, localId], last: [chat, localId, Infinity] }
   const pieces: Uint8Array[] = []
   let end = 0
   // Downloaded and imported chunks may overlap.
@@ -177,10 +189,10 @@ export async function recordDownloadChunk(
   offset: number,
   bytes: Uint8Array,
 ): Promise<void> {
-  const { chat, sortKey } = transfer
-  const imported = await tx.get('fileChunks', [chat, sortKey, offset])
+  const { chat, localId } = transfer
+  const imported = await tx.get('fileChunks', [chat, localId, offset])
   if (bytes.length > (imported?.bytes.length ?? 0) && (await messageForTransfer(tx, transfer)))
-    tx.put('fileChunks', { chat, sortKey, offset, bytes })
+    tx.put('fileChunks', { chat, localId, offset, bytes })
 }
 
 /** Stores a downloaded file, and queues a request that lets the server release its copy. */
@@ -191,21 +203,20 @@ export async function recordDownloadDone(
 ): Promise<void> {
   const message = await messageForTransfer(tx, transfer)
   if (message?.content.type !== 'file') return
-  await takeFileChunks(tx, message.chat, message.sortKey)
+  await takeFileChunks(tx, message.chat, message.localId)
   storeFile(tx, message, bytes)
   tx.put('transfers', { ...transfer, type: 'release' })
 }
 
 /** Stores the untrusted content of a message's file. */
-export function storeFile(tx: WriteTransaction, message: Message, bytes: Uint8Array): void {
+export function storeFile(tx: WriteTransaction, message: MessageRow, bytes: Uint8Array): void {
   if (message.content.type !== 'file') return
-  const { chat, sortKey } = message
-  const { isExpired: _, ...file } = { ...message.content.file, isDownloaded: true }
-  // An image that is unsafe to decode becomes a plain file.
-  if (isImage(file))
-    file.mimeType = readImageHeader(bytes, PIXELS_MAX.image)?.type ?? 'application/octet-stream'
-  if (isImage(file)) file.name = imageName(file.name, file.mimeType)
-  tx.put('files', { chat, sortKey, bytes })
+  const { chat, localId } = message
+  const { isExpired: _, ...file } = {
+    ...judgeFile(message.content.file, bytes),
+    isDownloaded: true,
+  }
+  tx.put('files', { chat, localId, bytes })
   tx.put('messages', { ...message, content: { ...message.content, file } })
 }
 
@@ -213,13 +224,13 @@ export function storeFile(tx: WriteTransaction, message: Message, bytes: Uint8Ar
 export async function takeFileChunks(
   tx: WriteTransaction,
   chat: string,
-  sortKey: number,
+  localId: number,
 ): Promise<FileChunk[]> {
   const chunks = await tx.scan('fileChunks', {
-    first: [chat, sortKey],
-    last: [chat, sortKey, Infinity],
+    first: [chat, localId],
+    last: [chat, localId, Infinity],
   })
-  for (const { offset } of chunks) tx.delete('fileChunks', [chat, sortKey, offset])
+  for (const { offset } of chunks) tx.delete('fileChunks', [chat, localId, offset])
   return chunks
 }
 
@@ -234,11 +245,11 @@ export async function recordTransferFailed(
 ): Promise<void> {
   const message = await messageForTransfer(tx, transfer)
   if (message?.content.type !== 'file') return
-  tx.delete('transfers', [transfer.chat, transfer.sortKey])
-  await takeFileChunks(tx, message.chat, message.sortKey)
+  tx.delete('transfers', [transfer.chat, transfer.localId])
+  await takeFileChunks(tx, message.chat, message.localId)
   // If a file cannot be uploaded again after a restore, its message is still resent, although the
   // file may be missing from the server.
-  if (transfer.type === 'upload' && (await tx.get('outbox', [transfer.chat, transfer.sortKey])))
+  if (transfer.type === 'upload' && (await tx.get('outbox', [transfer.chat, transfer.localId])))
     return
   const { file } = message.content
   if (transfer.type === 'upload')
@@ -253,37 +264,37 @@ export async function recordTransferFailed(
 /** Deletes a message's file from this device and cancels its pending transfer. */
 export async function deleteFile(
   tx: WriteTransaction,
-  { chat, sortKey, content }: Message,
+  { chat, localId, content, author: owner }: MessageRow,
 ): Promise<void> {
   if (content.type !== 'file') return
-  const { id, owner, isDownloaded, isExpired } = content.file
-  await takeFileChunks(tx, chat, sortKey)
-  tx.delete('files', [chat, sortKey])
-  await stopTransfer(tx, chat, sortKey)
+  const { id, isDownloaded, isExpired } = content.file
+  await takeFileChunks(tx, chat, localId)
+  tx.delete('files', [chat, localId])
+  await stopTransfer(tx, chat, localId)
   if (id && !isDownloaded && !isExpired)
-    tx.put('transfers', { chat, sortKey, type: 'release', owner, id })
+    tx.put('transfers', { chat, localId, type: 'release', owner, id })
 }
 
 /** Stops the upload or download of a message's file, and keeps the stored content. */
 export async function stopTransfer(
   tx: WriteTransaction,
   chat: string,
-  sortKey: number,
+  localId: number,
 ): Promise<void> {
-  const transfer = await tx.get('transfers', [chat, sortKey])
+  const transfer = await tx.get('transfers', [chat, localId])
   if (transfer?.type === 'upload' && transfer.id)
     tx.put('transfers', { ...transfer, type: 'cancel' })
   else if (transfer?.type === 'upload' || transfer?.type === 'download')
-    tx.delete('transfers', [chat, sortKey])
+    tx.delete('transfers', [chat, localId])
 }
 
 /** Returns the message of a transfer, unless it was deleted or now has a different file. */
 async function messageForTransfer(
   tx: WriteTransaction,
-  { chat, sortKey, type, id }: Transfer,
-): Promise<Message | undefined> {
-  const transfer = await tx.get('transfers', [chat, sortKey])
+  { chat, localId, type, id }: Transfer,
+): Promise<MessageRow | undefined> {
+  const transfer = await tx.get('transfers', [chat, localId])
   return transfer?.type === type && (type !== 'download' || transfer.id === id)
-    ? tx.get('messages', [chat, sortKey])
+    ? tx.get('messages', [chat, localId])
     : undefined
 }

@@ -3,11 +3,11 @@
  */
 
 import { tryDecode } from '../core/body.js'
+import { ArchiveError } from '../core/errors.js'
 import type { ExportPosition } from '../core/history_rows.js'
 import type { Store } from '../core/store.js'
 import { type Part, PartSchema } from '../gen/roost/history/v1/history_pb.js'
 import { keyFromPassphrase, randomBytes, seal, unseal } from './crypto.js'
-import { ArchiveError } from './error.js'
 import { exportPart } from './export.js'
 
 const MAGIC = 'roost history v1'

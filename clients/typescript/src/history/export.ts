@@ -4,17 +4,10 @@ import { create, toBinary } from '@bufbuild/protobuf'
 import { getText } from '../core/body.js'
 import { toWireState } from '../core/chat_state.js'
 import type { ExportPosition } from '../core/history_rows.js'
-import { newestFirst } from '../core/messages.js'
+import { isGroup, SYSTEM_CHAT } from '../core/ids.js'
+import { messagePages, newestFirst } from '../core/messages.js'
 import { revert } from '../core/revisions.js'
-import {
-  type Chat,
-  isGroup,
-  type Key,
-  type Message,
-  type ReadTransaction,
-  type Store,
-  SYSTEM_CHAT,
-} from '../core/store.js'
+import type { ChatRow, MessageRow, ReadTransaction, Store } from '../core/store.js'
 import {
   type Chat as ArchivedChat,
   ChatSchema,
@@ -32,7 +25,6 @@ const PART_BYTES = 4 << 20
  * messages, because the store is locked while a part is imported.
  */
 const MESSAGE_BYTES = 2 << 10
-const PAGE_SIZE = 1_000
 
 /** An encoded `Part` and the start of the next one. */
 export interface ExportedPart {
@@ -49,7 +41,7 @@ export async function exportPart(
 ): Promise<ExportedPart> {
   const totalBytes = start?.totalBytes ?? (await estimateBytes(store))
   return store.read(async (tx) => {
-    const position = { chat: '', sortKey: 0, fileOffset: 0, doneBytes: 0, totalBytes, ...start }
+    const position = { chat: '', fileOffset: 0, doneBytes: 0, totalBytes, ...start }
     const part = create(PartSchema, { user })
     for (const { id, isContact, contactName } of start ? [] : await tx.scan('profiles'))
       if (isContact) part.contacts.push(create(ContactSchema, { user: id, name: contactName }))
@@ -69,14 +61,14 @@ async function fillPart(
   const limit = position.doneBytes + PART_BYTES
   for (const chat of await tx.scan('chats', { first: position.chat })) {
     if (chat.id === SYSTEM_CHAT) continue
-    if (chat.id !== position.chat) Object.assign(position, { chat: chat.id, sortKey: Infinity })
+    if (chat.id !== position.chat) Object.assign(position, { chat: chat.id, sortKey: undefined })
     const archivedChat = await toArchivedChat(tx, chat)
     part.chats.push(archivedChat)
     const outbox = await tx.scan('outbox', { first: [chat.id], last: [chat.id, Infinity] })
     for await (const stored of newestFirst(tx, chat.id, position.sortKey)) {
-      const pending = outbox.find(({ original }) => original?.sortKey === stored.sortKey)
+      const pending = outbox.find(({ original }) => original?.localId === stored.localId)
       const message = revert(stored, pending)
-      const { sortKey, content } = message
+      const { localId, sortKey, content } = message
       if (sortKey !== position.sortKey) Object.assign(position, { sortKey, fileOffset: 0 })
       const freeBytes = limit - position.doneBytes
       if (freeBytes <= 0) return false
@@ -84,7 +76,7 @@ async function fillPart(
       if (!archived) continue
       archivedChat.messages.push(archived)
       position.doneBytes += MESSAGE_BYTES + toBinary(MessageSchema, archived).length
-      const file = content.type === 'file' && (await tx.get('files', [chat.id, sortKey]))
+      const file = content.type === 'file' && (await tx.get('files', [chat.id, localId]))
       if (!file) continue
       archived.fileOffset = BigInt(position.fileOffset)
       archived.fileChunk = file.bytes.subarray(position.fileOffset, position.fileOffset + freeBytes)
@@ -96,8 +88,8 @@ async function fillPart(
   return true
 }
 
-async function toArchivedChat(tx: ReadTransaction, chat: Chat): Promise<ArchivedChat> {
-  const isDeleted = chat.emptiedAs === 'deleted' && chat.lastSortKey === undefined
+async function toArchivedChat(tx: ReadTransaction, chat: ChatRow): Promise<ArchivedChat> {
+  const isDeleted = chat.state?.deleted?.isSet && chat.derived?.sortKey === undefined
   const name =
     isGroup(chat.id) && !isDeleted ? (await tx.get('profiles', chat.id))?.name : undefined
   // `create` copies only the fields of the schema, so the draft is not included.
@@ -110,22 +102,18 @@ async function toArchivedChat(tx: ReadTransaction, chat: Chat): Promise<Archived
 }
 
 /** Estimates a message's share of the export, for reporting progress. */
-const messageBytes = ({ content }: Message): number =>
+const messageBytes = ({ content }: MessageRow): number =>
   MESSAGE_BYTES +
   getText(content).length +
   (content.type === 'file' ? (content.file.thumbnail?.length ?? 0) : 0)
 
 async function estimateBytes(store: Pick<Store, 'read'>): Promise<number> {
   let bytes = 0
-  for (let first: Key | undefined = ['', 0]; first;) {
-    const range = { first, limit: PAGE_SIZE }
-    const page: Message[] = await store.read((tx) => tx.scan('messages', range))
+  for await (const page of messagePages(store)) {
     for (const message of page) {
       const file = message.content.type === 'file' ? message.content.file : undefined
       bytes += messageBytes(message) + (file?.isDownloaded ? file.sizeBytes : 0)
     }
-    const last = page.at(-1)
-    first = last && [last.chat, last.sortKey + 1]
   }
   return bytes
 }

@@ -4,26 +4,26 @@
  */
 
 import { changeState, fromWireState, hasCleared } from '../core/chat_state.js'
-import type { ImportPosition } from '../core/history_rows.js'
-import { messageRefKey, sideOf } from '../core/messages.js'
+import { fetchIfNew } from '../core/fetches.js'
+import { isAddress, isGroup } from '../core/ids.js'
+import { getOrCreateChat, messageRefKey, nextLocalId, sideOf } from '../core/messages.js'
 import { nextStatus, RECEIPT_ORDER } from '../core/receipts.js'
 import { JUMP_SEQS_MIN, rebase } from '../core/revisions.js'
-import { type Cursor, fromWire } from '../core/session.js'
+import { covers, fromWire } from '../core/session.js'
 import {
-  type Chat,
+  type ChatRow,
   getMetadata,
-  isGroup,
-  type Message,
   type MessageRefRow,
+  type MessageRow,
   NOTICE_SIDE,
   type ReceiptRange,
-  SYSTEM_CHAT,
   setMetadata,
   updateProfile,
   type Version,
   type WriteTransaction,
 } from '../core/store.js'
 import { storeFile, takeFileChunks } from '../core/transfer_state.js'
+import type { Cursor } from '../core/types.js'
 import type {
   Chat as ArchivedChat,
   Message as ArchivedMessage,
@@ -32,96 +32,70 @@ import type {
 import { Relation } from '../gen/roost/v1/messaging_pb.js'
 import { fromArchived } from './message_format.js'
 
-export interface ImportOptions {
-  /** Imported messages are placed before those that this device stores after this time. */
-  startedAtMs: number
-  /**
-   * Whether this device has seen all receipts and read marks since the export. That is true for a
-   * transfer, but not for a file.
-   */
-  isCurrent: boolean
-  /** The result of importing the previous part. */
-  position?: ImportPosition
-}
-
-/** Imports a part and returns the position to pass along with the next one. */
+/**
+ * Imports a part.
+ *
+ * @param isCurrent Whether this device has seen all receipts and read marks since the export. That
+ *   is true for a transfer, but not for a file.
+ */
 export async function importPart(
   tx: WriteTransaction,
   part: Part,
-  options: ImportOptions,
-): Promise<ImportPosition | undefined> {
+  isCurrent: boolean,
+): Promise<void> {
   for (const { user, name } of part.contacts) {
     // The archive may be older than the removal of the contact.
     if ((await tx.get('chats', user))?.state?.accepted?.isSet === false) continue
     const contactName = (await tx.get('profiles', user))?.contactName ?? name
     await updateProfile(tx, user, { isContact: true, contactName })
   }
-  let { position } = options
   for (const archived of part.chats) {
-    if (archived.id === SYSTEM_CHAT) continue
-    const chat = (await tx.get('chats', archived.id)) ?? {
-      id: archived.id,
-      timestampMs: 0,
-      unread: 0,
-      isHidden: !isGroup(archived.id) || archived.hasLeft,
-    }
-    if (position?.chat !== chat.id) {
-      await mergeSettings(tx, chat, archived, options.isCurrent)
-      position = { chat: chat.id, sortKey: options.startedAtMs * 1000 }
-    }
-    const importer = new ChatImporter(tx, part.user, chat, position.sortKey, options.isCurrent)
-    position = { chat: chat.id, sortKey: await importer.import(archived.messages) }
+    if (!isAddress(archived.id)) continue
+    const chat = await getOrCreateChat(tx, archived.id)
+    await mergeSettings(tx, chat, archived)
+    await new ChatImporter(tx, part.user, chat, isCurrent).import(archived.messages)
     tx.put('chats', chat)
+    if (archived.messages.length > 0 && !chat.hasLeft) await fetchIfNew(tx, chat.id)
   }
-  return position
 }
 
 /** Merges a chat's state, and copies the settings that this device does not know. */
 async function mergeSettings(
   tx: WriteTransaction,
-  chat: Chat,
+  chat: ChatRow,
   archived: ArchivedChat,
-  isCurrent: boolean,
 ): Promise<void> {
   await changeState(tx, chat, fromWireState(archived.state))
   // The user may have left since the export.
   if (isGroup(chat.id) && chat.hasLeft === undefined) setMetadata(tx, 'accountFetch', Math.random())
-  chat.hasLeft ??= archived.hasLeft
+  if (isGroup(chat.id)) chat.hasLeft ??= archived.hasLeft
   chat.addedBy ??= archived.addedBy || undefined
   chat.hasSentMessage ||= archived.hasSentMessage
   // An empty chat does not show that the user has accepted anything.
   if (archived.isMessageRequest) chat.isMessageRequest ??= true
   else if (archived.messages.length > 0) chat.isMessageRequest = false
-  const isEmpty = chat.lastSortKey === undefined
+  const isEmpty = chat.derived?.lastLocalId === undefined
   const timestampMs = Math.min(Number(archived.timestampMs), Date.now())
   chat.timestampMs = isEmpty ? timestampMs : Math.max(chat.timestampMs, timestampMs)
-  if (isCurrent && (isEmpty || chat.unread > 0))
-    chat.unread = Math.max(chat.unread, archived.unread)
   if (isGroup(chat.id) && !(await tx.get('profiles', chat.id))?.name)
     await updateProfile(tx, chat.id, { name: archived.name })
 }
 
-/**
- * Imports messages of one chat, newest first. Each is placed below the previous one, so the order
- * is preserved even if the two devices' clocks differ.
- */
+/** Imports messages of one chat. */
 class ChatImporter {
   #receipts: ReceiptRange[] = []
-  /** The sort keys between this one and `ceiling` are known to be unused. */
-  #floor = Infinity
   /** Whether this device or the archive has an entry that was queued after a restore. */
   #hasJump = false
 
   constructor(
     private readonly tx: WriteTransaction,
     private readonly me: string,
-    private readonly chat: Chat,
-    private ceiling: number,
+    private readonly chat: ChatRow,
     private readonly isCurrent: boolean,
   ) {}
 
-  /** Returns the sort key of the oldest message. The caller stores the chat. */
-  async import(messages: ArchivedMessage[]): Promise<number> {
+  /** The caller stores the chat. */
+  async import(messages: ArchivedMessage[]): Promise<void> {
     const { tx, chat } = this
     const range = { first: [chat.id], last: [chat.id, Infinity] }
     this.#receipts = await tx.scan('receiptRanges', range)
@@ -135,7 +109,7 @@ class ChatImporter {
       const ref = fromWire(archived.messageRef)
       const message = fromArchived(archived, ref, chat.id, this.me)
       if (hasCleared(chat, message)) return []
-      const side = message.noticePosition ? NOTICE_SIDE : sideOf(chat.id, message.isOwn)
+      const side = message.noticeRef ? NOTICE_SIDE : sideOf(chat.id, message.isOwn)
       return [{ archived, message, indexRow: { chat: chat.id, side, ...ref } as MessageRefRow }]
     })
     const index = await readIndex(
@@ -144,71 +118,72 @@ class ChatImporter {
     )
     for (const { archived, message, indexRow } of items) {
       const storedRow = index.get(indexKey(indexRow))
-      const sortKey = await this.#merge(message, storedRow?.sortKey)
-      if (storedRow?.sortKey === undefined) tx.put('messageRefs', { ...indexRow, sortKey })
+      const localId = await this.#merge(message, storedRow?.localId, archived.isUnread)
+      if (storedRow?.localId === undefined) tx.put('messageRefs', { ...indexRow, localId })
       // A reference with incarnation 0 cannot be resolved while the chat is empty.
       const unresolvedRow = index.get(indexKey({ ...indexRow, incarnation: 0 }))
       for (const revision of [unresolvedRow, storedRow].flatMap(
         (row) => row?.missedRevisions ?? [],
       ))
-        await rebase(tx, chat.id, sortKey, revision)
+        await rebase(tx, chat.id, localId, revision)
       if (unresolvedRow)
         tx.delete('messageRefs', messageRefKey(chat.id, message.isOwn, unresolvedRow))
-      if (archived.fileChunk.length > 0) await this.#addFileChunk(sortKey, archived)
-      this.ceiling = Math.min(this.ceiling, sortKey)
+      if (archived.fileChunk.length > 0) await this.#addFileChunk(localId, archived)
     }
-    return this.ceiling
   }
 
-  /** Stores a message, or updates the copy that this device has. Returns its sort key. */
-  async #merge(message: Message, indexedKey: number | undefined): Promise<number> {
+  /** Stores a message, or updates the copy that this device has. Returns its local id. */
+  async #merge(
+    message: MessageRow,
+    indexedKey: number | undefined,
+    isUnread: boolean,
+  ): Promise<number> {
     const { tx, chat } = this
     const indexed =
       indexedKey === undefined ? undefined : await tx.get('messages', [chat.id, indexedKey])
     if (indexed?.id === message.id) return this.#update(indexed, message)
     const resent = await this.#findResent(message)
     if (resent) return this.#update(resent, message)
-    let sortKey = Math.min(message.sortKey, this.ceiling - 1)
-    while (sortKey <= this.#floor) {
-      const range = { first: [chat.id], last: [chat.id, sortKey], reverse: true, limit: 1 }
-      const [below] = await tx.scan('messages', range)
-      this.#floor = below?.sortKey ?? -Infinity
-      if (below?.sortKey !== sortKey) break
-      // A message's ref changes if it is resent after a restore.
-      if (below.id === message.id && below.author === message.author)
-        return this.#update(below, message)
-      sortKey -= 1
-    }
-    this.#insert({ ...message, sortKey })
-    return sortKey
+    const localId = nextLocalId(chat, Date.now())
+    this.#insert({ ...message, localId, isUnread: isUnread && this.#mayBeUnread(message) })
+    return localId
+  }
+
+  /** Whether this device has seen no read mark that covers a message. */
+  #mayBeUnread({ queuePosition, isOwn, content }: MessageRow): boolean {
+    const { readPosition, readElsewhere } = this.chat
+    if (!this.isCurrent || !queuePosition || isOwn || content.type === 'deleted') return false
+    return ![readPosition?.queuePosition, readElsewhere].some(
+      (mark) => mark && covers(mark, queuePosition),
+    )
   }
 
   /** Returns this device's copy of a message that may have had another ref before a restore. */
-  async #findResent(message: Message): Promise<Message | undefined> {
+  async #findResent(message: MessageRow): Promise<MessageRow | undefined> {
     const { sentAtMs, chat, author, id } = message
     // A scan per message is slow, so it is limited to accounts that a restore has affected.
     if (!sentAtMs || !this.#hasJump) return undefined
     const prefix = [sentAtMs, chat, author]
     const rows = await this.tx.scan('dedup', { first: prefix, last: [...prefix, Infinity] })
     const row = rows.find((row) => row.id === id)
-    return row && this.tx.get('messages', [chat, row.sortKey])
+    return row && this.tx.get('messages', [chat, row.localId])
   }
 
-  #insert(message: Message): void {
+  #insert(message: MessageRow): void {
     const { chat } = this
-    const { sortKey, isOwn, queuePosition, messageRef } = message
+    const { localId, queuePosition, messageRef } = message
     if (!this.isCurrent && message.status?.type === 'accepted') message.isStatusUnknown = true
     if (messageRef) this.#applyReceipts(message, messageRef)
     this.tx.put('messages', message)
     const { sentAtMs, author, id } = message
-    if (sentAtMs) this.tx.put('dedup', { sentAtMs, chat: chat.id, author, device: 0, id, sortKey })
-    chat.lastSortKey = Math.max(chat.lastSortKey ?? sortKey, sortKey)
-    if (chat.unread > 0 && !isOwn && queuePosition)
-      chat.lastIncoming ??= { sortKey, queuePosition, messageRef }
+    if (sentAtMs) this.tx.put('dedup', { sentAtMs, chat: chat.id, author, device: 0, id, localId })
+    const last = chat.lastIncoming?.queuePosition
+    if (message.isUnread && queuePosition && !(last && covers(last, queuePosition)))
+      chat.lastIncoming = { queuePosition, messageRef }
   }
 
   /** Applies the receipts that reached this device before the message did. */
-  #applyReceipts(message: Message, { incarnation, seq }: Cursor): void {
+  #applyReceipts(message: MessageRow, { incarnation, seq }: Cursor): void {
     if (!message.status || message.isStatusUnknown) return
     const receipts = this.#receipts.filter(
       (range) => range.incarnation === incarnation && range.first <= seq && seq <= range.last,
@@ -219,8 +194,8 @@ class ChatImporter {
   }
 
   /** Applies the changes that are certain to be newer than this device's copy. */
-  async #update(stored: Message, archived: Message): Promise<number> {
-    const { chat, sortKey, author } = stored
+  async #update(stored: MessageRow, archived: MessageRow): Promise<number> {
+    const { chat, localId, author } = stored
     const { content, status, reactions, versions = {} } = archived
     if (stored.status && (status?.type === 'delivered' || status?.type === 'read')) {
       const newStatus = nextStatus(stored.status, status.type)
@@ -228,26 +203,26 @@ class ChatImporter {
         this.tx.put('messages', { ...stored, status: newStatus, isStatusUnknown: undefined })
     }
     const apply = (relation: Relation, by: string, text: string, version?: Version) =>
-      rebase(this.tx, chat, sortKey, { relation, by, text, version })
+      rebase(this.tx, chat, localId, { relation, by, text, version })
     if (content.type === 'deleted') await apply(Relation.DELETION, author, '')
     for (const [key, version] of Object.entries(versions)) {
       if (key) await apply(Relation.REACTION, key, reactions?.[key] ?? '', version)
       else if ('text' in content) await apply(Relation.EDIT, author, content.text, version)
     }
-    return sortKey
+    return localId
   }
 
-  async #addFileChunk(sortKey: number, { fileChunk, fileOffset }: ArchivedMessage): Promise<void> {
+  async #addFileChunk(localId: number, { fileChunk, fileOffset }: ArchivedMessage): Promise<void> {
     const { tx } = this
     const chat = this.chat.id
-    const message = await tx.get('messages', [chat, sortKey])
+    const message = await tx.get('messages', [chat, localId])
     if (message?.content.type !== 'file') return
     const { isDownloaded, sizeBytes } = message.content.file
     // Copy the chunk, because storing a view would store the whole part.
-    const chunk = { chat, sortKey, offset: Number(fileOffset), bytes: new Uint8Array(fileChunk) }
+    const chunk = { chat, localId, offset: Number(fileOffset), bytes: new Uint8Array(fileChunk) }
     const isLast = chunk.offset + chunk.bytes.length >= sizeBytes
     if (!isLast && !isDownloaded) return tx.put('fileChunks', chunk)
-    const chunks = [...(await takeFileChunks(tx, chat, sortKey)), chunk]
+    const chunks = [...(await takeFileChunks(tx, chat, localId)), chunk]
     let end = 0
     // Chunks of an earlier, interrupted import may overlap with these.
     for (const { offset, bytes } of chunks)

@@ -1,12 +1,10 @@
 /** Moves chats to another device or to an encrypted file. This module is loaded on demand. */
 
-import { base64Decode, base64Encode } from '@bufbuild/protobuf/wire'
-import type { ImportPosition } from '../core/history_rows.js'
-import { isActive } from '../core/history_state.js'
-import { setMetadata } from '../core/store.js'
+import { base64Decode } from '@bufbuild/protobuf/wire'
+import { ArchiveError, InvalidError } from '../core/errors.js'
+import { isActive, PASSPHRASE_LENGTH_MIN } from '../core/history_state.js'
 import { readArchive, writeArchive } from './archive_file.js'
-import { fingerprint, generateKeyPair, randomBytes, seal } from './crypto.js'
-import { ArchiveError, PASSPHRASE_LENGTH_MIN } from './error.js'
+import { fingerprint, generateKeyPair, seal } from './crypto.js'
 import { importPart } from './import.js'
 import { labels } from './signals.js'
 import {
@@ -19,43 +17,24 @@ import {
 
 export { step } from './parts.js'
 
-const LINK_SECRET_BYTES = 32
 /** Matches an encoded link secret. */
 const LINK_SECRET = /^[\w-]{43}$/
-/** Longer than a link code's lifetime, because this device may be offline when the code is used. */
-const LINK_SECRET_TTL_MS = 15 * 60_000
 
-/**
- * The history API of one device; see `Roost.history`. Every method rejects if the store fails or
- * the device has signed out.
- */
+/** The history API of one device. The methods of `Roost` document the behavior. */
 export class History {
-  constructor(private readonly context: HistoryContext) {}
+  constructor(
+    private readonly context: HistoryContext,
+    /** Called with a number from 0 to 1 while a file is exported or imported. */
+    private readonly onProgress?: (fraction: number) => void,
+  ) {}
 
-  /**
-   * Returns a single-use secret to put into the QR code next to a link code. A device that passes
-   * it to {@link request} does not need to compare digits. It must never reach the server.
-   */
-  async createLinkSecret(): Promise<string> {
-    const secret = randomBytes(LINK_SECRET_BYTES)
-    const expiresAtMs = Date.now() + LINK_SECRET_TTL_MS
-    await this.context.store.write(async (tx) =>
-      setMetadata(tx, 'linkSecret', { secret, expiresAtMs }),
-    )
-    return base64Encode(secret, 'url')
-  }
-
-  /**
-   * Asks the user's other devices for their chats, replacing any earlier request.
-   *
-   * @param linkSecret The secret from the QR code. Without it, the user compares digits. If the
-   *   device that answers does not know it, the transfer fails.
-   */
   async request(linkSecret = ''): Promise<void> {
+    if (linkSecret && !LINK_SECRET.test(linkSecret))
+      throw new InvalidError('the link secret is malformed')
     const { user, deviceName } = this.context.account
     const keyPair = await generateKeyPair()
     const id = await fingerprint(keyPair.publicKey)
-    const link = LINK_SECRET.test(linkSecret) ? base64Decode(linkSecret) : undefined
+    const link = linkSecret ? base64Decode(linkSecret) : undefined
     const proof = link && (await seal(link, labels.request(id, deviceName)))
     const secrets = { keyPair, link }
     await commit(this.context, async (tx) => {
@@ -68,10 +47,6 @@ export class History {
     })
   }
 
-  /**
-   * Approves another device's request. **Call this only when the user asks for it:** each approval
-   * gives an attacker one guess at the digits. Does nothing unless the state is `requested`.
-   */
   async approve(id: string): Promise<void> {
     const row = await this.context.store.read((tx) => tx.get('historyTransfers', id))
     if (row?.role !== 'sender' || row.state !== 'requested') return
@@ -85,17 +60,12 @@ export class History {
     })
   }
 
-  /**
-   * Records that the user sees the same digits on both devices. Each device must confirm. Does
-   * nothing unless the state is `verifying`.
-   */
   async confirm(id: string): Promise<void> {
     await changeTransfer(this.context, { id, state: 'verifying' }, (transfer) =>
       transfer.set({ state: 'transferring' }),
     )
   }
 
-  /** Declines or stops a transfer and removes it from the list. Imported messages are kept. */
   async dismiss(id: string): Promise<void> {
     await commit(this.context, async (tx) => {
       const row = await tx.get('historyTransfers', id)
@@ -106,41 +76,20 @@ export class History {
     })
   }
 
-  /**
-   * Returns an encrypted archive of all chats, downloaded files, contacts and chat settings.
-   *
-   * @param onProgress Called with a number from 0 to 1.
-   * @throws RangeError if the passphrase is shorter than {@link PASSPHRASE_LENGTH_MIN}.
-   */
-  async exportFile(passphrase: string, onProgress?: (fraction: number) => void): Promise<Blob> {
+  async exportFile(passphrase: string): Promise<Blob> {
     if (passphrase.length < PASSPHRASE_LENGTH_MIN)
-      throw new RangeError(`the passphrase needs at least ${PASSPHRASE_LENGTH_MIN} characters`)
-    return writeArchive(this.context.store, this.context.account.user, passphrase, onProgress)
+      throw new InvalidError(`the passphrase needs at least ${PASSPHRASE_LENGTH_MIN} characters`)
+    return writeArchive(this.context.store, this.context.account.user, passphrase, this.onProgress)
   }
 
-  /**
-   * Merges an archive into this device's chats. If the import fails partway, the imported messages
-   * are kept, and importing the file again does not duplicate them.
-   *
-   * @param onProgress Called with a number from 0 to 1.
-   * @throws {@link ArchiveError} if the file is invalid or belongs to another user.
-   */
-  async importFile(
-    file: Blob,
-    passphrase: string,
-    onProgress?: (fraction: number) => void,
-  ): Promise<void> {
+  async importFile(file: Blob, passphrase: string): Promise<void> {
     const { store, account, broadcast } = this.context
-    const startedAtMs = Date.now()
-    let position: ImportPosition | undefined
     for await (const part of readArchive(file, passphrase)) {
       if (part.user !== account.user) throw new ArchiveError('user')
-      const options = { startedAtMs, isCurrent: false, position }
-      position = await store.write((tx) => importPart(tx, part, options))
-      broadcast({ type: 'changed', chats: part.chats.map(({ id }) => id) })
+      await store.write((tx) => importPart(tx, part, false))
       // The part may have changed the state of its chats.
       broadcast({ type: 'flush', chat: account.user })
-      onProgress?.(part.progress)
+      this.onProgress?.(part.progress)
     }
   }
 }

@@ -3,9 +3,11 @@
 import { create, type MessageInitShape } from '@bufbuild/protobuf'
 import { toContent, toCustomMessage, toFileMessage } from '../core/body.js'
 import { type Body, isEmoji, validateCustom, validateFile } from '../core/content.js'
+import { toOrder } from '../core/order.js'
 import { RECEIPT_TYPES } from '../core/receipts.js'
-import { type Cursor, fromWire, toWire } from '../core/session.js'
-import type { Content, DeliveryStatus, Message, ReadTransaction } from '../core/store.js'
+import { fromWire, toWire } from '../core/session.js'
+import type { MessageRow, ReadTransaction } from '../core/store.js'
+import type { Content, Cursor, DeliveryStatus } from '../core/types.js'
 import {
   type Message as ArchivedMessage,
   MessageSchema,
@@ -25,20 +27,21 @@ const STATUSES: Partial<Record<DeliveryStatus['type'], Status>> = {
  */
 export async function toArchived(
   tx: ReadTransaction,
-  message: Message,
+  message: MessageRow,
 ): Promise<ArchivedMessage | undefined> {
   const { id, author, chat, reply, status, queuePosition, isEdited, reactions } = message
-  const messageRef = message.messageRef ?? message.noticePosition
-  if (!messageRef) return undefined
+  const messageRef = message.messageRef ?? message.noticeRef
+  if (!messageRef || !message.order) return undefined
   const quotedRef =
-    reply?.sortKey === undefined
+    reply?.localId === undefined
       ? reply?.messageRef
-      : (await tx.get('messages', [chat, reply.sortKey]))?.messageRef
+      : (await tx.get('messages', [chat, reply.localId]))?.messageRef
   return create(MessageSchema, {
     id,
     author,
     timestampMs: BigInt(message.timestampMs),
-    storedAtUs: BigInt(message.sortKey),
+    order: BigInt(message.order.seq),
+    isUnread: message.isUnread,
     sentAtMs: BigInt(message.sentAtMs ?? 0),
     versions: mapValues(message.versions ?? {}, ({ seq, sentAtMs }) => ({
       seq: BigInt(seq),
@@ -60,28 +63,29 @@ export async function toArchived(
   })
 }
 
-/** Returns the stored form of an archived message. Its sort key is still the exporting device's. */
+/** Returns the stored form of an archived message. It has no local id yet. */
 export function fromArchived(
   archived: ArchivedMessage,
   messageRef: Cursor,
   chat: string,
   me: string,
-): Message {
+): MessageRow {
   const { id, author, reply, queuePosition, notDeliveredTo } = archived
   const content = fromArchivedContent(archived)
-  const message: Message = {
+  const message: MessageRow = {
     chat,
-    sortKey: Number(archived.storedAtUs),
+    localId: 0,
+    order: toOrder(chat, messageRef, archived.order),
     id,
     author,
-    isOwn: author === me && content.type !== 'group',
+    isOwn: author === me && content.type !== 'groupChanged',
     timestampMs: Math.min(Number(archived.timestampMs), Date.now()),
     content,
     isImported: true,
   }
-  if (content.type === 'group') return { ...message, noticePosition: messageRef }
-  message.messageRef = messageRef
   if (queuePosition) message.queuePosition = fromWire(queuePosition)
+  if (content.type === 'groupChanged') return { ...message, noticeRef: messageRef }
+  message.messageRef = messageRef
   if (message.isOwn) message.status = { type: RECEIPT_TYPES[archived.status] ?? 'accepted' }
   if (archived.isStatusUnknown) message.isStatusUnknown = true
   if (notDeliveredTo.length > 0) message.notDeliveredTo = notDeliveredTo
@@ -112,43 +116,42 @@ function toArchivedContent(content: Content): MessageInitShape<typeof MessageSch
       return { case: 'custom', value: toCustomMessage(content) }
     case 'deleted':
       return { case: 'deleted', value: { isByOwner: content.isBySelf } }
-    case 'group': {
-      const endsMs = content.change.muteEndsMs
+    case 'groupChanged': {
+      const endsMs = content.muteEndsMs
       const muteEndsMs = endsMs === undefined ? undefined : BigInt(endsMs)
-      return { case: 'groupChange', value: { ...content.change, muteEndsMs } }
+      return { case: 'groupChange', value: { ...content, muteEndsMs } }
     }
     case 'redacted':
     case 'unsupported':
     case 'gap':
-    case 'account':
+    case 'accountChanged':
       return { case: undefined }
   }
 }
 
-function fromArchivedContent({ content, author }: ArchivedMessage): Content {
+function fromArchivedContent({ content }: ArchivedMessage): Content {
   switch (content.case) {
     case 'text':
       return { type: 'text', text: content.value }
     case 'file':
-      return validated(author, () => ({ type: 'file', file: validateFile(content.value) }))
+      return validated(() => ({ type: 'file', file: validateFile(content.value) }))
     case 'custom':
-      return validated(author, () => ({ type: 'custom', custom: validateCustom(content.value) }))
+      return validated(() => ({ type: 'custom', custom: validateCustom(content.value) }))
     case 'deleted':
       return { type: 'deleted', isBySelf: content.value.isByOwner }
     case 'groupChange': {
       const { name, onlyAdminsPost, muteEndsMs, added, removed } = content.value
       const mute = muteEndsMs === undefined ? {} : { muteEndsMs: Number(muteEndsMs) }
-      const change = { by: author, name, onlyAdminsPost, added, removed, ...mute }
-      return { type: 'group', change }
+      return { type: 'groupChanged', name, onlyAdminsPost, added, removed, ...mute }
     }
     case undefined:
       return { type: 'unsupported' }
   }
 }
 
-function validated(author: string, validate: () => Body): Content {
+function validated(validate: () => Body): Content {
   try {
-    return toContent(validate(), author) ?? { type: 'unsupported' }
+    return toContent(validate()) ?? { type: 'unsupported' }
   } catch {
     return { type: 'unsupported' }
   }

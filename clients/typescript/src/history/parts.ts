@@ -1,8 +1,8 @@
 /** Advances history transfers by handling signals and moving parts. Runs in the leader tab. */
 
+import { StorageError } from '../core/errors.js'
 import type { ExportPosition, HistoryTransferRow } from '../core/history_rows.js'
 import { isActive } from '../core/history_state.js'
-import { isStoreFull } from '../core/store.js'
 import { isPermanent, type MediaClient } from '../media_client.js'
 import { PART_BYTES_MAX, sealPart, unsealPart } from './archive_file.js'
 import { seal } from './crypto.js'
@@ -55,7 +55,7 @@ export async function step(context: HistoryContext, media: PartStorage): Promise
       const isRejected = isPermanent(error, row.role === 'sender' ? 'upload' : 'download')
       const cause = isRejected
         ? { errorCode: error.code }
-        : isStoreFull(error) && { isStoreFull: true }
+        : error instanceof StorageError && error.isFull && { isStoreFull: true }
       if (!cause) throw error
       await changeTransfer(context, row, async (transfer) => {
         await transfer.set(cause)
@@ -130,16 +130,15 @@ async function receivePart(
   fileId: string,
 ): Promise<void> {
   const { user } = context.account
-  const { storedParts: index, startedAtMs, importPosition: position } = row
+  const { storedParts: index } = row
   const sealed = await media.downloadAll({ owner: user, id: fileId }, PART_BYTES_MAX)
   const part = await unsealPart(key, index, sealed)
   const proof = await seal(key, labels.stored(index))
   await changeTransfer(context, row, async (transfer) => {
     if (part?.user !== user) return transfer.abort('failed')
-    const options = { startedAtMs, isCurrent: true, position }
+    await importPart(transfer.tx, part, true)
     const pendingParts = row.pendingParts.slice(1)
     await transfer.set({
-      importPosition: await importPart(transfer.tx, part, options),
       storedParts: index + 1,
       pendingParts,
       progress: part.progress,
@@ -149,5 +148,4 @@ async function receivePart(
     if (part.isLast) await transfer.end('done')
     else if (row.isPeerRemoved && pendingParts.length === 0) await transfer.end('canceled')
   })
-  if (part) context.broadcast({ type: 'changed', chats: part.chats.map(({ id }) => id) })
 }

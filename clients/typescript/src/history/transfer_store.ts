@@ -6,15 +6,16 @@
 import { create, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
 import type { HistoryTransferRow } from '../core/history_rows.js'
 import { SIGNAL_ID_PREFIX } from '../core/history_state.js'
-import { getOrCreateChat, nextSortKey } from '../core/messages.js'
-import { type Account, type Store, SYSTEM_CHAT, type WriteTransaction } from '../core/store.js'
+import { SYSTEM_CHAT } from '../core/ids.js'
+import { getOrCreateChat, nextLocalId } from '../core/messages.js'
+import type { Credentials, Store, WriteTransaction } from '../core/store.js'
 import { SignalSchema } from '../gen/roost/history/v1/history_pb.js'
 import { Kind } from '../gen/roost/v1/messaging_pb.js'
 import type { TabMessage } from '../tab_leader.js'
 
 /** The dependencies of the history code. */
 export interface HistoryContext {
-  account: Account
+  account: Credentials
   /** Writes must fail once `account` is no longer the store's account. */
   store: Pick<Store, 'read' | 'write'>
   /** Delivers a message to this tab and all others. */
@@ -45,12 +46,12 @@ export class TransferTransaction {
   /** Adds a signal for the user's other devices to the outbox. */
   async signal(signal: SignalBody): Promise<void> {
     const { tx, user } = this
-    const chat = await getOrCreateChat(tx, user, 0)
-    const sortKey = nextSortKey(chat, Date.now())
-    tx.put('chats', { ...chat, lastRevisionKey: sortKey })
+    const chat = await getOrCreateChat(tx, user)
+    const localId = nextLocalId(chat, Date.now())
+    tx.put('chats', chat)
     const body = toBinary(SignalSchema, create(SignalSchema, { transfer: this.row.id, signal }))
     const id = SIGNAL_ID_PREFIX + crypto.randomUUID()
-    tx.put('outbox', { to: user, sortKey, id, kind: Kind.DATA, body })
+    tx.put('outbox', { to: user, localId, id, kind: Kind.DATA, body })
   }
 
   /** Schedules the deletion of a part from the server. */
@@ -59,8 +60,8 @@ export class TransferTransaction {
     // The system chat has no files of its own, so its keys are free.
     const range = { first: [SYSTEM_CHAT], last: [SYSTEM_CHAT, Infinity], reverse: true, limit: 1 }
     const [last] = await this.tx.scan('transfers', range)
-    const sortKey = (last?.sortKey ?? 0) + 1
-    this.tx.put('transfers', { chat: SYSTEM_CHAT, sortKey, type: 'cancel', owner: this.user, id })
+    const localId = (last?.localId ?? 0) + 1
+    this.tx.put('transfers', { chat: SYSTEM_CHAT, localId, type: 'cancel', owner: this.user, id })
   }
 
   /** Enters a final state and erases the keys. The sender also deletes its remaining uploads. */
