@@ -294,10 +294,7 @@ export class Roost {
     return chats.emptyChat(this.context, chat, false)
   }
 
-  /**
-   * Clears a chat, and removes it from the list until it has a new message. A group stays listed
-   * until the user leaves it.
-   */
+  /** Clears a chat, and removes it from the list until it has a new message. */
   deleteChat(chat: string): Promise<void> {
     return chats.emptyChat(this.context, chat, true)
   }

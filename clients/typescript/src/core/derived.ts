@@ -168,7 +168,8 @@ class TrackedTransaction implements WriteTransaction {
     const [last] = await this.scan('messages', { ...inOrder(id), reverse: true, limit: 1 })
     const unread = await this.count('messages', unreadIn(id))
     const isMember = isGroup(id) && hasLeft === false
-    const isListed = last || draft || isMember || state.deleted?.isSet === false
+    // A chat that was only cleared stays.
+    const isListed = last || draft || (state.deleted ? !state.deleted.isSet : isMember)
     const derived = {
       unread,
       lastLocalId: last?.localId,
