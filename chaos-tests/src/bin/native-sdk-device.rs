@@ -48,9 +48,10 @@ async fn main() -> Result<()> {
         if let Some(text) = text {
             roost.send(chat.clone(), text, None).await?;
         }
-        let messages = roost
-            .get_messages_from(chat.clone(), from, u32::MAX)
-            .await?;
+        // The checker follows the order in which the messages were stored.
+        let mut messages = roost.get_messages(chat.clone(), u32::MAX, None).await?;
+        messages.retain(|message| message.local_id >= from);
+        messages.sort_by_key(|message| message.local_id);
         let notices = roost
             .get_messages(SYSTEM_CHAT.into(), u32::MAX, None)
             .await?;
@@ -77,7 +78,7 @@ fn describe(message: Message) -> Value {
         .status
         .map(|status| format!("{status:?}").to_lowercase());
     json!({
-        "sort_key": message.sort_key,
+        "local_id": message.local_id,
         "id": message.id,
         "text": message.text,
         "message_ref": message.message_ref,

@@ -32,8 +32,10 @@ public sealed partial class Roost : IDisposable
         {
             var previous = await query();
             yield return previous;
-            while (await NextEvent(events).WaitAsync(cancellation) != null && !isDisposed)
+            while (await NextEvent(events).WaitAsync(cancellation) is { } next && !isDisposed)
             {
+                // A `Changed` event precedes each batch of messages.
+                if (next is Event.Message) continue;
                 var value = await query();
                 if (!Native.HaveSameJson(value, previous)) yield return previous = value;
             }

@@ -14,11 +14,11 @@ pub(crate) async fn sign_up(
     roost.sign_up(request, pin, "phone".into(), None).await
 }
 
-/// Signs out all devices except this one.
-pub(crate) async fn remove_other_devices(roost: &Roost, account: &Account) -> Result<(), Error> {
+/// Signs out all devices except this one, and makes them delete their chats.
+pub(crate) async fn wipe_other_devices(roost: &Roost) -> Result<(), Error> {
     for device in roost.list_devices().await?.devices {
-        if device.number != account.device {
-            roost.remove_device(device.number).await?;
+        if !device.is_current {
+            roost.remove_device(device.number, Some(true)).await?;
         }
     }
     Ok(())

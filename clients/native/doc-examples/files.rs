@@ -17,9 +17,8 @@ pub(crate) async fn save_as(roost: &Roost, message: Message, path: &str) -> Resu
     roost.download(message.clone()).await?;
     loop {
         // A `Message` is a snapshot, so read it again after each event.
-        let page = roost.get_messages_from(message.chat.clone(), message.sort_key, 1);
-        let current = page.await?.pop_if(|it| it.sort_key == message.sort_key);
-        match current.map(|it| it.content) {
+        let current = roost.get_message(message.chat.clone(), message.local_id);
+        match current.await?.map(|it| it.content) {
             Some(Content::File { metadata }) if metadata.is_downloaded => break,
             Some(Content::File { metadata }) if !metadata.is_expired => events.next().await,
             _ => return Ok(false),

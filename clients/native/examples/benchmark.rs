@@ -74,7 +74,7 @@ async fn fill(server: &str, credentials: &str, path: &str) -> Result {
 async fn measure(server: &str, path: &str) -> Result {
     let started_at = Instant::now();
     let roost = open(server, path).await?;
-    let chat = roost.get_chats().await?.remove(0).id;
+    let chat = roost.get_chats(Some(50), None, None).await?.remove(0).id;
     println!("open and list the chats: {:.1?}", started_at.elapsed());
 
     let mut before = None;
@@ -88,7 +88,7 @@ async fn measure(server: &str, path: &str) -> Result {
             .iter()
             .filter(|message| message.message_ref.is_some())
             .count();
-        before = Some(page[0].sort_key);
+        before = Some(page[0].sort_key.clone());
     }
     times.sort();
     let [p50, p99] = [50, 99].map(|percent| times[times.len() * percent / 100]);

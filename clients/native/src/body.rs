@@ -131,11 +131,13 @@ impl FileMetadata {
         self.mime_type.starts_with("audio/") && !self.waveform.is_empty()
     }
 
-    /// Corrects the type and extension that the sender has declared for an image, given the start
-    /// of its content. An image that is unsafe to decode becomes a plain file.
-    pub(crate) fn verify_image(&mut self, head: &[u8]) {
+    /// Corrects the type and extension that the sender has declared, given the start of the
+    /// content. Only what is safe to decode is an image.
+    pub(crate) fn verify_type(&mut self, head: &[u8]) {
         let Some(format) = image_format(head, IMAGE_PIXELS_MAX) else {
-            self.mime_type = "application/octet-stream".to_owned();
+            if self.mime_type.to_ascii_lowercase().contains("image/") {
+                self.mime_type = "application/octet-stream".to_owned();
+            }
             return;
         };
         self.mime_type = format!("image/{format}");

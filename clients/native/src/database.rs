@@ -1,7 +1,7 @@
 //! Asynchronous access to the store. One thread runs the transactions in order, and publishes their
 //! effects even if the caller has been canceled.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
 use std::time::UNIX_EPOCH;
@@ -11,11 +11,14 @@ use roost_client::wire::uptime;
 use tokio::sync::{broadcast, oneshot, watch};
 
 use crate::store::device::Identity;
+use crate::store::fetches::{Fetch, Kind};
 use crate::store::{Changes, Store, Transaction};
+use crate::text::is_address;
 use crate::{Error, Event, Result};
 
-/// A subscriber that falls further behind gets [`Event::Reload`].
-const EVENTS_MAX: usize = 256;
+/// A subscriber that falls further behind gets [`Event::Reload`]. One transaction can store all
+/// the messages of a flow control window, each of which is an event.
+const EVENTS_MAX: usize = 4_096;
 
 type Job = Box<dyn FnOnce(&mut Store) + Send>;
 
@@ -31,10 +34,12 @@ pub(crate) struct Database {
 }
 
 pub(crate) struct Notifier {
-    pub(crate) events: broadcast::Sender<Event>,
+    pub(crate) events: broadcast::Sender<Arc<Event>>,
     /// Changes after each write.
     pub(crate) written: watch::Sender<()>,
-    pub(crate) stale_profiles: watch::Sender<BTreeSet<String>>,
+    /// The fetches that the app is waiting for. The value is true if the data has changed on the
+    /// server since the last attempt began.
+    pub(crate) wanted: watch::Sender<BTreeMap<Fetch, bool>>,
 }
 
 impl Database {
@@ -53,7 +58,7 @@ impl Database {
         let notifier = Notifier {
             events: broadcast::Sender::new(EVENTS_MAX),
             written: watch::Sender::default(),
-            stale_profiles: watch::Sender::default(),
+            wanted: watch::Sender::default(),
         };
         Ok(Self {
             jobs,
@@ -99,16 +104,20 @@ impl Database {
         .await
     }
 
-    /// Deletes all data, unless the store already belongs to another sign-in.
-    pub(crate) async fn reset(&self) -> Result<()> {
+    /// Calls [`Store::wipe`], unless the store already belongs to another sign-in.
+    pub(crate) async fn wipe(&self, is_removed: bool) -> Result<()> {
         let database = self.clone();
         self.run(move |store| {
             if store
                 .transact(0, |tx| Ok(database.fence.as_ref() == Some(&tx.me)))?
                 .0
             {
-                store.reset()?;
-                database.emit(Event::Reload);
+                let result = store.wipe(is_removed);
+                database.notifier.publish(Changes {
+                    needs_reload: true,
+                    ..Changes::default()
+                });
+                result?;
             }
             Ok(())
         })
@@ -121,8 +130,16 @@ impl Database {
     }
 
     pub(crate) fn emit(&self, event: Event) {
-        // This fails only if there are no subscribers.
-        drop(self.notifier.events.send(event));
+        self.notifier.emit(event);
+    }
+
+    /// Fetches the name of a user or group, even if the stored one is recent.
+    pub(crate) fn refresh_profile(&self, id: String) {
+        if is_address(&id) {
+            self.notifier.wanted.send_modify(|wanted| {
+                wanted.insert((Kind::of_name(&id), id), true);
+            });
+        }
     }
 
     async fn run<T: Send + 'static>(
@@ -141,30 +158,41 @@ impl Database {
 
 impl Notifier {
     fn publish(&self, changes: Changes) {
-        let Changes {
-            has_written,
-            chats,
-            has_history_changed,
-            needs_reload,
-            stale_profiles,
-        } = changes;
-        if has_written || needs_reload {
+        if changes.has_written || changes.needs_reload {
             self.written.send_replace(());
         }
-        if !stale_profiles.is_empty() {
-            self.stale_profiles
-                .send_modify(|ids| ids.extend(stale_profiles));
+        self.wanted.send_if_modified(|wanted| {
+            let count = wanted.len();
+            for fetch in changes.wanted {
+                wanted.entry(fetch).or_default();
+            }
+            wanted.len() > count
+        });
+        if changes.needs_reload {
+            self.emit(Event::Reload);
         }
-        let events = [
-            needs_reload.then_some(Event::Reload),
-            (!chats.is_empty()).then(|| Event::Changed {
-                chats: Vec::from_iter(chats),
-            }),
-            has_history_changed.then_some(Event::History),
-        ];
-        events
-            .into_iter()
-            .flatten()
-            .for_each(|event| drop(self.events.send(event)));
+        // A changed message implies a changed chat.
+        if !(changes.chats.is_empty() && changes.profiles.is_empty() && changes.groups.is_empty()) {
+            self.emit(Event::Changed {
+                chats: Vec::from_iter(changes.chats),
+                messages: Vec::from_iter(changes.messages),
+                profiles: Vec::from_iter(changes.profiles),
+                groups: Vec::from_iter(changes.groups),
+            });
+        }
+        for message in changes.received {
+            self.emit(Event::Message { message });
+        }
+        for failure in changes.failures {
+            self.emit(Event::Failed { failure });
+        }
+        if changes.has_history_changed {
+            self.emit(Event::History);
+        }
+    }
+
+    fn emit(&self, event: Event) {
+        // This fails only if there are no subscribers.
+        drop(self.events.send(Arc::new(event)));
     }
 }

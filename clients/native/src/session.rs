@@ -15,8 +15,8 @@ use roost_api::v1::{self, Code, SendResponse, Welcome};
 use roost_client::wire::{Backoff, Failure, failure_from_goodbye};
 
 use crate::store::Transaction;
-use crate::store::chats::ReadPosition;
-use crate::{Cursor, Result, clamp, history};
+use crate::store::unread::{ReadMark, chat_of_mark};
+use crate::{Cursor, Result, SYSTEM_CHAT, clamp, history};
 
 /// Flow control window. It bounds the memory that a backlog takes.
 const WINDOW_BYTES: u64 = 128 << 10;
@@ -35,7 +35,7 @@ pub(crate) struct Session {
     committed: Cursor,
     acknowledged: Cursor,
     /// The read marks in flight, by chat.
-    read_marks: HashMap<String, ReadPosition>,
+    read_marks: HashMap<String, ReadMark>,
     read_marks_resume_at_ms: i64,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Output {
 struct SendQueue {
     producer_id: u64,
     position: u64,
-    /// Sort keys by message id.
+    /// Local ids by message id.
     in_flight: HashMap<String, i64>,
     /// Set after a retryable rejection. The server then rejects all later messages, so nothing is
     /// sent until their responses have arrived.
@@ -179,12 +179,13 @@ impl Session {
             // The next hello carries the cursor again.
             Frame::Ack(_) => return Ok(Some(Failure::Lost("an acknowledgment failed".to_owned()))),
             Frame::Read(response) => {
-                let sent = self.read_marks.remove(&response.from);
+                let chat = chat_of_mark(&response.from);
+                let sent = self.read_marks.remove(chat);
                 if response.error.is_some_and(|error| error.retryable) {
                     self.read_marks_resume_at_ms = tx.now_ms + READ_MARK_RETRY_MS;
                 } else {
-                    tx.update_chat(&response.from, |chat| {
-                        chat.is_read_confirmed |= chat.read_position == sent
+                    tx.update_chat(chat, |chat| {
+                        chat.is_read_confirmed |= chat.read_mark() == sent
                     })?;
                 }
             }
@@ -202,7 +203,7 @@ impl Session {
         let Some(queue) = self.queues.get_mut(&response.to) else {
             return Ok(None);
         };
-        let Some(sort_key) = queue.in_flight.remove(&response.id) else {
+        let Some(local_id) = queue.in_flight.remove(&response.id) else {
             return Ok(None);
         };
         self.in_flight_count -= 1;
@@ -219,7 +220,7 @@ impl Session {
             }
             None => {
                 queue.backoff.reset();
-                tx.apply_response(sort_key, response)?;
+                tx.apply_response(local_id, response)?;
             }
         }
         if queue.is_draining && queue.in_flight.is_empty() {
@@ -273,7 +274,7 @@ impl Session {
                 queue.position += 1;
                 (send.producer_id, send.position) = (queue.producer_id, queue.position);
             }
-            queue.in_flight.insert(row.id, row.sort_key);
+            queue.in_flight.insert(row.id, row.local_id);
             self.in_flight_count += 1;
             requests.push(Request::Send(send));
         }
@@ -286,7 +287,7 @@ impl Session {
         }
         for chat in tx.pending_read_marks()? {
             // The server rejects a mark beyond the committed cursor.
-            if let Some(position) = chat.read_position
+            if let Some(mark @ ReadMark { position, .. }) = chat.read_mark()
                 && position.queue_position <= self.committed
                 && self.read_marks.len() < IN_FLIGHT_MAX as usize
                 && !self.read_marks.contains_key(&chat.id)
@@ -298,11 +299,14 @@ impl Session {
                     },
                     up_to => up_to,
                 };
-                self.read_marks.insert(chat.id.clone(), position);
+                self.read_marks.insert(chat.id.clone(), mark);
                 requests.push(Request::Read(v1::ReadMark {
-                    from: chat.id,
+                    from: Some(chat.id)
+                        .filter(|id| id != SYSTEM_CHAT)
+                        .unwrap_or_default(),
                     up_to: Some(up_to.into()),
                     message_ref: position.message_ref.map(Into::into),
+                    is_private: mark.is_private,
                 }));
             }
         }

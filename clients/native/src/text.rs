@@ -1,7 +1,9 @@
 //! Classification and sanitization of ids and untrusted text.
 
 use icu_normalizer::DecomposingNormalizerBorrowed;
-use roost_api::app_ids::{APP_GROUP_PREFIX, APP_USER_PREFIX};
+use icu_properties::CodePointMapData;
+use icu_properties::props::Script;
+use roost_api::app_ids::{self, APP_GROUP_PREFIX, APP_USER_PREFIX};
 
 /// Maximum length of the text in a quote or in the chat list, which bounds their memory.
 const PREVIEW_CHARS_MAX: usize = 1_000;
@@ -51,6 +53,22 @@ pub(crate) fn fold(text: &str) -> String {
             .collect()
     };
     Vec::from_iter(text.split(LONGEST_LIGATURE).map(fold_part)).join(LONGEST_LIGATURE)
+}
+
+/// Whether a name imitates the app's own labels, or mixes Latin letters with Cyrillic or Greek
+/// ones, which can look identical (Unicode TS #39, section 5).
+pub(crate) fn is_deceptive_name(name: &str) -> bool {
+    let scripts = CodePointMapData::<Script>::new();
+    let uses = |script| name.chars().any(|c| scripts.get(c) == script);
+    let mut letters = fold(name);
+    letters.retain(char::is_alphabetic);
+    ["you", "roost"].contains(&&*letters)
+        || uses(Script::Latin) && (uses(Script::Cyrillic) || uses(Script::Greek))
+}
+
+/// Formats an untrusted name. The bidi isolate keeps it from moving ahead of the address.
+pub(crate) fn name_with_address(id: &str, name: &str) -> String {
+    format!("\u{200e}{} ~\u{2068}{name}\u{2069}", app_ids::address(id))
 }
 
 /// Converts a name such as "Ann's phone" to the alphabet that the server accepts for devices.

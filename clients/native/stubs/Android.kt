@@ -11,10 +11,22 @@ object R { object drawable { const val chat = 0 } }
 
 // android.*
 open class Context {
+    val applicationContext: Context get() = TODO()
     val noBackupFilesDir: File get() = TODO()
     fun <T> getSystemService(serviceClass: Class<T>): T = TODO()
 }
 open class Application : Context() { open fun onCreate() {} }
+abstract class BroadcastReceiver { abstract fun onReceive(context: Context, intent: Intent) }
+class Intent(context: Context, target: Class<*>) {
+    val action: String? get() = TODO()
+    fun setAction(action: String) = this
+}
+class PendingIntent {
+    companion object {
+        const val FLAG_IMMUTABLE = 0
+        fun getBroadcast(context: Context, code: Int, intent: Intent, flags: Int) = PendingIntent()
+    }
+}
 class Network
 class ConnectivityManager {
     open class NetworkCallback { open fun onAvailable(network: Network) {} }
@@ -27,6 +39,7 @@ class Notification {
         fun setContentTitle(title: CharSequence) = this
         fun setStyle(style: InboxStyle) = this
         fun setNumber(number: Int) = this
+        fun setDeleteIntent(intent: PendingIntent) = this
         fun setOnlyAlertOnce(onlyAlertOnce: Boolean) = this
         fun build() = Notification()
     }

@@ -20,17 +20,22 @@ class UIApplication {
 // UserNotifications
 class UNNotificationContent {
     var targetContentIdentifier: String?
+    var threadIdentifier = ""
     func mutableCopy() -> Any { fatalError() }
 }
 class UNMutableNotificationContent: UNNotificationContent {
-    var title = "", subtitle = "", body = "", threadIdentifier = ""
+    var title = "", subtitle = "", body = "", categoryIdentifier = ""
     var badge: NSNumber?
 }
-struct UNNotificationRequest { let content: UNNotificationContent }
+struct UNNotificationRequest { let identifier: String, content: UNNotificationContent }
 struct UNNotification { let request: UNNotificationRequest }
+struct UNNotificationResponse { let actionIdentifier: String, notification: UNNotification }
+let UNNotificationDismissActionIdentifier = ""
 class UNUserNotificationCenter {
     class func current() -> UNUserNotificationCenter { fatalError() }
     func deliveredNotifications() async -> [UNNotification] { [] }
+    func removeDeliveredNotifications(withIdentifiers: [String]) {}
+    func setBadgeCount(_ count: Int) async throws {}
 }
 class UNNotificationServiceExtension {
     func didReceive(

@@ -18,7 +18,7 @@ use roost_api::accounts::{
     ListDevicesRequest, ListGroupsRequest, PasswordDevice, Profile, PushService, Registration,
     RemoveDeviceRequest, RenameDeviceRequest, RequestPinRequest, SetBlockedRequest,
     SetContactRequest, SetPushTargetRequest, SetRegistrationLockRequest, SubscribeRequest,
-    VerifyPinRequest,
+    UpdateProfileRequest, VerifyPinRequest,
 };
 use roost_api::v1::{Contact, Subscription};
 use tonic::transport::Channel;
@@ -281,9 +281,22 @@ impl AccountClient {
     /// # Errors
     /// [`Error::Rejected`] with `FORBIDDEN` if the caller is a password-authenticated device.
     pub async fn remove_device(&self, name: &str) -> Result<(), Error> {
+        self.remove(name, false).await
+    }
+
+    /// Like [`Self::remove_device`], but also tells the device to delete its chats.
+    ///
+    /// # Errors
+    /// See [`Self::remove_device`].
+    pub async fn wipe_device(&self, name: &str) -> Result<(), Error> {
+        self.remove(name, true).await
+    }
+
+    async fn remove(&self, name: &str, wipe: bool) -> Result<(), Error> {
         let request = RemoveDeviceRequest {
             device: 0,
             name: name.to_owned(),
+            wipe,
         };
         let call = async |mut client: Stub, request| client.remove_device(request).await;
         self.rpc.call(Stub::new, request, call).await?;
@@ -403,6 +416,16 @@ impl AccountClient {
     pub async fn set_profile(&self, profile: Profile) -> Result<(), Error> {
         let call = async |mut client: Stub, request| client.set_profile(request).await;
         self.rpc.call(Stub::new, profile, call).await?;
+        Ok(())
+    }
+
+    /// Changes some fields of this user's profile, and keeps the others.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] with `INVALID` if the name or avatar is too large.
+    pub async fn update_profile(&self, update: UpdateProfileRequest) -> Result<(), Error> {
+        let call = async |mut client: Stub, request| client.update_profile(request).await;
+        self.rpc.call(Stub::new, update, call).await?;
         Ok(())
     }
 

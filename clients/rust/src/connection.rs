@@ -247,7 +247,9 @@ pub fn failure_from_goodbye(goodbye: v1::Goodbye) -> Failure {
     match rejection {
         None => redirect("the server closed the session gracefully".to_owned(), None),
         Some(rejection) => match rejection.code {
-            Code::Unauthenticated => Failure::Fatal(Error::Unauthenticated(rejection)),
+            Code::Unauthenticated | Code::DeviceWiped => {
+                Failure::Fatal(Error::Unauthenticated(rejection))
+            }
             Code::Displaced => Failure::Fatal(Error::Displaced),
             Code::BadCursor => Failure::BadCursor(rejection),
             // This node is failing, but another may work.

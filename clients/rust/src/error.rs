@@ -69,7 +69,7 @@ fn is_retryable(code: Code) -> bool {
 #[non_exhaustive]
 pub enum Error {
     /// Authentication failed (`UNAUTHENTICATED`): the user or device is unknown, the key is wrong,
-    /// or the device was removed.
+    /// or the device was removed. With `DEVICE_WIPED`, it must also delete its data.
     #[error("the server rejected these credentials ({0}): sign up again or relink this device")]
     Unauthenticated(ServerError),
     /// A newer session of the same device has taken over the queue (`DISPLACED`).

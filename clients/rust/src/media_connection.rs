@@ -238,23 +238,21 @@ fn parse_offset(response: &Response<Body>) -> Result<u64, Error> {
 
 /// `is_bodiless` is set for the errors that a node reports without a body.
 fn parse_error(status: StatusCode, body: &[u8], is_bodiless: bool) -> Error {
+    let json: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    let named = json["code"].as_str().and_then(Code::from_str_name);
     let code = match status {
         StatusCode::NOT_FOUND => Some(Code::NotFound),
         StatusCode::PAYLOAD_TOO_LARGE => Some(Code::TooLarge),
         StatusCode::INSUFFICIENT_STORAGE => Some(Code::QueueFull),
+        StatusCode::UNAUTHORIZED if named == Some(Code::DeviceWiped) => named,
         StatusCode::UNAUTHORIZED => Some(Code::Unauthenticated),
         StatusCode::FORBIDDEN => Some(Code::Forbidden),
         StatusCode::BAD_REQUEST | StatusCode::RANGE_NOT_SATISFIABLE => Some(Code::Invalid),
         _ => None,
     };
-    let json: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let reason = json["message"].as_str().unwrap_or_default();
     // A proxy that cannot reach a node may return any status, but not a node's JSON body.
-    let has_code = json["code"]
-        .as_str()
-        .and_then(Code::from_str_name)
-        .is_some();
-    match code.filter(|_| is_bodiless || has_code && json["message"].is_string()) {
+    match code.filter(|_| is_bodiless || named.is_some() && json["message"].is_string()) {
         Some(code) => RpcError::Rejected(ServerError::new(code, reason)).into(),
         None => Error::Unreachable(format!("the server returned {status}: {reason}")),
     }

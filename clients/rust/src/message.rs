@@ -309,7 +309,10 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
         Ok(Some(NoticeKind::LockChanged(change))) => format_lock_notice(&change),
         Ok(Some(NoticeKind::Read(read))) => {
             let device = envelope.device;
-            format!("your device {device} read the messages from {}", read.from)
+            match &*read.from {
+                "" => format!("your device {device} read the account notices"),
+                from => format!("your device {device} read the messages from {from}"),
+            }
         }
         Ok(Some(NoticeKind::ChatsChanged(states))) => {
             let chats: Vec<_> = states.chats.iter().map(|state| &*state.chat).collect();

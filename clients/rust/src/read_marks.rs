@@ -110,6 +110,7 @@ impl ReadMarks {
             from: from.clone(),
             up_to: Some(up_to.into()),
             message_ref: message_ref.map(Into::into),
+            is_private: false,
         })
     }
 

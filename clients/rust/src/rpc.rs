@@ -76,7 +76,9 @@ impl RpcError {
 impl From<RpcError> for Error {
     fn from(error: RpcError) -> Self {
         match error {
-            RpcError::Rejected(rejection) if rejection.code == Code::Unauthenticated => {
+            RpcError::Rejected(rejection)
+                if matches!(rejection.code, Code::Unauthenticated | Code::DeviceWiped) =>
+            {
                 Self::Unauthenticated(rejection)
             }
             RpcError::Rejected(rejection) => Self::Rejected(rejection),

@@ -177,6 +177,8 @@ impl Conversation {
             status_of: None,
             last_removal: None,
             excluded: Vec::new(),
+            after_order: 0,
+            original_order: 0,
         })
     }
 

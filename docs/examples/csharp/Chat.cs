@@ -49,8 +49,8 @@ async Task Show()
         foreach (var message in messages)
         {
             var line = $"{message.Author}: {message.Text} {message.Status}";
-            if (shown.GetValueOrDefault(message.SortKey) != line) Console.WriteLine(line);
-            shown[message.SortKey] = line;
+            if (shown.GetValueOrDefault(message.LocalId) != line) Console.WriteLine(line);
+            shown[message.LocalId] = line;
         }
     }
 }

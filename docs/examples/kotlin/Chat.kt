@@ -38,7 +38,7 @@ fun main(args: Array<String>) = runBlocking {
             roost.observe { getMessages(chat, 50u) }.collect { messages ->
                 for (message in messages) {
                     val line = "${message.author}: ${message.text} ${message.status ?: ""}"
-                    if (shown.put(message.sortKey, line) != line) println(line)
+                    if (shown.put(message.localId, line) != line) println(line)
                 }
             }
         }

@@ -33,9 +33,9 @@ async def show(roost, chat):
         for message in messages:
             status = message.status.name if message.status else ""
             line = f"{message.author}: {message.text} {status}"
-            if shown.get(message.sort_key) != line:
+            if shown.get(message.local_id) != line:
                 print(line, flush=True)
-            shown[message.sort_key] = line
+            shown[message.local_id] = line
 
 
 async def main(server, phone, chat):

@@ -44,10 +44,10 @@ impl StoreMirror {
         }
     }
 
-    /// Returns the lowest sort key at which the store may have changed.
-    pub(super) fn first_mutable_sort_key(&self) -> u64 {
+    /// Returns the lowest local id at which the store may have changed.
+    pub(super) fn first_mutable_local_id(&self) -> u64 {
         let last_final = self.messages[..self.finalized_count].last();
-        last_final.map_or(0, |message| message.sort_key + 1)
+        last_final.map_or(0, |message| message.local_id + 1)
     }
 
     /// Marks all messages to be compared again, because a new process has reloaded them from the
@@ -57,7 +57,7 @@ impl StoreMirror {
     }
 
     /// Records the changes in `snapshot`, which contains the messages from
-    /// [`StoreMirror::first_mutable_sort_key`] onward.
+    /// [`StoreMirror::first_mutable_local_id`] onward.
     pub(super) fn apply(&mut self, mut snapshot: StoreSnapshot) -> Result<()> {
         let mut existing = self.messages.split_off(self.finalized_count).into_iter();
         for message in std::mem::take(&mut snapshot.messages) {
@@ -90,8 +90,8 @@ impl StoreMirror {
         if previous == current {
             return Ok(());
         }
-        let is_same = (previous.sort_key, &previous.id, &previous.text)
-            == (current.sort_key, &current.id, &current.text);
+        let is_same = (previous.local_id, &previous.id, &previous.text)
+            == (current.local_id, &current.id, &current.text);
         ensure!(
             is_same && previous.status.is_some(),
             "the store has {current:?} where it previously had {previous:?}"

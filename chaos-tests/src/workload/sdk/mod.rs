@@ -237,7 +237,7 @@ impl Chat<'_> {
     /// resubmits it.
     async fn kill_during_send(&mut self, mut process: SdkProcess) -> Result<SdkProcess> {
         let text = message_text(self.mirror.sent_count);
-        let from = self.mirror.first_mutable_sort_key();
+        let from = self.mirror.first_mutable_local_id();
         process.send_request(Some(text), from).await?;
         let delay_ms = self.rng.random_range(0..=KILL_DELAY_MAX_MS);
         sleep(Duration::from_millis(delay_ms)).await;
@@ -262,7 +262,7 @@ impl Chat<'_> {
             updates.push(next?);
         }
         process
-            .send_request(text, self.mirror.first_mutable_sort_key())
+            .send_request(text, self.mirror.first_mutable_local_id())
             .await?;
         self.mirror.apply(process.read_snapshot().await?)?;
         updates

@@ -36,7 +36,7 @@ pub(super) struct StoreSnapshot {
 #[derive(Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct StoredMessage {
     /// Sort key within the chat.
-    pub(super) sort_key: u64,
+    pub(super) local_id: u64,
     pub(super) id: String,
     pub(super) text: String,
     pub(super) message_ref: Option<MessageRef>,
@@ -128,7 +128,7 @@ pub(super) struct SdkProcess {
 }
 
 impl SdkProcess {
-    /// Requests the stored messages whose sort key is at least `from`. If `text` is given, the SDK
+    /// Requests the stored messages whose local id is at least `from`. If `text` is given, the SDK
     /// first sends it as a message.
     pub(super) async fn send_request(&mut self, text: Option<String>, from: u64) -> Result<()> {
         let line = format!("{}\n", json!({ "text": text, "from": from }));

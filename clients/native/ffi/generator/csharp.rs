@@ -65,7 +65,7 @@ fn tagged_union(item: &ItemEnum) -> String {
         let properties: String = variant
             .fields
             .iter()
-            .map(|field| property(field, false))
+            .map(|field| variant_property(name, field))
             .collect();
         body += &declare(
             &variant.attrs,
@@ -144,6 +144,19 @@ fn method(method: &ImplItemFn) -> String {
     format!(
         "\n{docs}public {result} {name}{suffix}({declarations}) =>\n    \
          Native.Call{suffix}<{value}>(Handle, \"{key}\", [{arguments}]);\n"
+    )
+}
+
+/// A member cannot have the name of its record, and that record hides any type of the same name.
+fn variant_property(variant: &syn::Ident, field: &Field) -> String {
+    let key = source(&field.ident);
+    if *variant != key.to_upper_camel_case() {
+        return property(field, false);
+    }
+    format!(
+        "{}[JsonPropertyName(\"{key}\")]\npublic required RoostSdk.{} Value {{ get; init; }}\n",
+        docs(&field.attrs),
+        type_name(&field.ty)
     )
 }
 

@@ -147,7 +147,10 @@ mod tests {
             { "path": ":memory:", "servers": ["127.0.0.1:1"], "storage_key": key }
         ]);
         let handle = decode(&dispatch(0, "open", &options.to_string()).await?)?;
-        assert_eq!(dispatch(handle, "get_chats", "[]").await?, "[]");
+        assert_eq!(
+            dispatch(handle, "get_chats", "[9, null, null]").await?,
+            "[]"
+        );
         assert_eq!(
             dispatch(handle, "send", r#"["bob", "Hi", null]"#).await,
             Err(Error::NotSignedIn)

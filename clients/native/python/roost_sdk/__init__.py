@@ -26,8 +26,9 @@ async def _observe(self: Roost, query: Callable[[], Awaitable[_T]]) -> AsyncIter
     """Yields the result of `query` now, and again whenever it changes."""
     events = self.events()
     yield (previous := await query())
-    async for _ in events:
-        if (value := await query()) != previous:
+    async for event in events:
+        # A `CHANGED` event precedes each batch of messages.
+        if not event.is_MESSAGE() and (value := await query()) != previous:
             yield (previous := value)
 
 

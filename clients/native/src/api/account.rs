@@ -1,7 +1,5 @@
 //! Signing in and out, devices, and push registration.
 
-use std::time::Duration;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -9,13 +7,12 @@ use roost_api::{accounts as wire, app_ids};
 use roost_client::Credentials;
 use serde_json::Value;
 
-use super::Roost;
+use super::{Roost, SIGN_OUT_TIMEOUT};
 use crate::context::{Context, call};
 use crate::crypto::{Key, fingerprint};
 use crate::text::to_device_name;
 use crate::{Account, Device, DeviceList, Error, LinkCode, PinRequest, PushService, Result, clamp};
 
-const SIGN_OUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than a link code's lifetime, because this device may be offline when the code is used.
 const LINK_SECRET_TTL_MS: i64 = 15 * 60_000;
 
@@ -44,6 +41,7 @@ impl Roost {
         Ok(PinRequest {
             user: response.user,
             secret: secret.into(),
+            development_pin: Some(response.development_pin).filter(|pin| !pin.is_empty()),
         })
     }
 
@@ -190,20 +188,20 @@ impl Roost {
     /// Removes this device from its account and deletes all local data.
     ///
     /// Returns false if the server has not confirmed the removal within 5 s. The data is deleted
-    /// anyway, but the account lists the device until another device removes it.
+    /// anyway, and the client finishes the removal once it is online, whoever is signed in by then.
     pub async fn sign_out(&self) -> Result<bool> {
         let result = self.with_login(async |login| {
             let request = wire::RemoveDeviceRequest {
                 device: login.me.device,
-                name: String::new(),
+                ..wire::RemoveDeviceRequest::default()
             };
             let result = tokio::time::timeout(SIGN_OUT_TIMEOUT, async {
                 call!(login.rpc, remove_device, request)
             })
             .await;
-            login.database.reset().await?;
             let is_removed = result
                 .is_ok_and(|result| result.err().is_none_or(|error| error.is_device_removed()));
+            login.database.wipe(is_removed).await?;
             Ok(is_removed && login.has_credentials)
         });
         match result.await {
@@ -223,7 +221,7 @@ impl Roost {
                 lock: lock_code.unwrap_or_default(),
             };
             call!(login.rpc, delete_account, request)?;
-            login.database.reset().await
+            login.database.wipe(true).await
         })
         .await
     }
@@ -268,18 +266,20 @@ impl Roost {
 
     /// Fetches the account's devices.
     pub async fn list_devices(&self) -> Result<DeviceList> {
-        let list = self
-            .with_login(async |login| call!(login.rpc, list_devices, wire::ListDevicesRequest {}))
-            .await?;
-        let devices = list.devices.into_iter().map(|device| Device {
-            number: device.device,
-            name: device.name,
-            last_seen_day: device.last_seen_day,
-        });
-        Ok(DeviceList {
-            devices: devices.collect(),
-            has_registration_lock: list.has_registration_lock,
+        self.with_login(async |login| {
+            let list = call!(login.rpc, list_devices, wire::ListDevicesRequest {})?;
+            let devices = list.devices.into_iter().map(|device| Device {
+                number: device.device,
+                name: device.name,
+                last_seen_day: device.last_seen_day,
+                is_current: device.device == login.me.device,
+            });
+            Ok(DeviceList {
+                devices: devices.collect(),
+                has_registration_lock: list.has_registration_lock,
+            })
         })
+        .await
     }
 
     /// Renames a device.
@@ -294,10 +294,14 @@ impl Roost {
     }
 
     /// Removes the device with this number from the account. Succeeds if there is none.
-    pub async fn remove_device(&self, number: u32) -> Result<()> {
+    ///
+    /// With `wipe`, that device deletes all its data as soon as it connects. Use it for one that is
+    /// lost or shared. Otherwise, it keeps its chats.
+    pub async fn remove_device(&self, number: u32, wipe: Option<bool>) -> Result<()> {
         let request = wire::RemoveDeviceRequest {
             device: number,
             name: String::new(),
+            wipe: wipe.unwrap_or(false),
         };
         self.with_login(async |login| call!(login.rpc, remove_device, request).map(drop))
             .await

@@ -4,18 +4,39 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
+use std::time::Duration;
 
 use roost_api::v1::Relation;
+use tokio::time::{Instant, timeout_at};
 
 use super::Roost;
 use super::history::AtomicFile;
+use crate::context::Login;
 use crate::store::chats::ChatRow;
-use crate::{Attachment, Chat, ChatPatch, Content, Error, FileData, FileMetadata, Message, Result};
+use crate::store::{Transaction, order};
+use crate::{
+    Attachment, Chat, ChatPatch, Content, Error, Failure, FileData, FileMetadata, Message, Result,
+};
 
 impl Roost {
-    /// Returns all chats: pinned ones first, then by most recent activity.
-    pub async fn get_chats(&self) -> Result<Vec<Chat>> {
-        self.read(|tx| tx.chats()).await
+    /// Returns the listed chats: pinned ones first, then by most recent activity. For the next
+    /// page, pass the last chat's `sort_key` as `after`. An unset argument does not restrict the
+    /// list.
+    pub async fn get_chats(
+        &self,
+        limit: Option<u32>,
+        after: Option<String>,
+        is_archived: Option<bool>,
+    ) -> Result<Vec<Chat>> {
+        let (limit, after) = (limit.unwrap_or(u32::MAX), after.unwrap_or_default());
+        self.read(move |tx| tx.chats(limit, &after, is_archived))
+            .await
+    }
+
+    /// Returns the number for the app's badge: the unread messages in the chats that are not muted,
+    /// without account notices.
+    pub async fn get_unread_count(&self) -> Result<u32> {
+        self.read(|tx| tx.badge_count()).await
     }
 
     /// Returns the chat with a user or group, which is empty if nothing is stored yet.
@@ -23,29 +44,35 @@ impl Roost {
         self.read(move |tx| tx.chat_view(tx.chat_row(&id)?)).await
     }
 
+    /// Returns the current state of a message, or nothing if it is not on this device.
+    pub async fn get_message(&self, chat: String, local_id: i64) -> Result<Option<Message>> {
+        self.read(move |tx| tx.message_view(&chat, local_id)).await
+    }
+
     /// Returns a chat's last `limit` messages whose sort keys are below `before`, oldest first.
     pub async fn get_messages(
         &self,
         chat: String,
         limit: u32,
-        before: Option<i64>,
+        before: Option<String>,
     ) -> Result<Vec<Message>> {
-        let before = before.unwrap_or(i64::MAX);
+        let before = before.unwrap_or_else(|| order::END.to_owned());
         let mut messages = self
-            .read(move |tx| tx.with_quotes(tx.messages_before(&chat, before, limit)?))
+            .read(move |tx| tx.with_quotes(tx.messages_before(&chat, &before, limit)?))
             .await?;
         messages.reverse();
         Ok(messages)
     }
 
-    /// Returns up to `limit` of a chat's messages, oldest first, starting at `sort_key`.
+    /// Returns up to `limit` of a chat's messages, oldest first, starting at `sort_key`. An empty
+    /// key starts at the first message.
     pub async fn get_messages_from(
         &self,
         chat: String,
-        sort_key: i64,
+        sort_key: String,
         limit: u32,
     ) -> Result<Vec<Message>> {
-        self.read(move |tx| tx.with_quotes(tx.messages_from(&chat, sort_key, limit)?))
+        self.read(move |tx| tx.with_quotes(tx.messages_from(&chat, &sort_key, limit)?))
             .await
     }
 
@@ -111,7 +138,8 @@ impl Roost {
     }
 
     /// Copies a file into the store, uploads it and sends it. Later messages in the chat wait for
-    /// the upload, which `Progress` events report.
+    /// the upload, which `Progress` events report. An image's type is taken from its content, and
+    /// one that is unsafe or unsupported is sent as a plain file.
     ///
     /// # Errors
     /// As for `send`; `Invalid` if the file cannot be opened or is empty, or if a field of
@@ -169,7 +197,8 @@ impl Roost {
     }
 
     /// Sets the user's reaction to a message. An empty `emoji` removes it. Like an edit or
-    /// deletion, it appears at once, and is undone if the server rejects it.
+    /// deletion, it appears at once, and is undone and reported as a failure if the server rejects
+    /// it.
     ///
     /// # Errors
     /// `DeviceRemoved`; `NotSentYet`; `Invalid` if `emoji` is text or the message is deleted.
@@ -202,7 +231,7 @@ impl Roost {
     /// is deleted for everyone if the server turns out to have it.
     pub async fn delete_locally(&self, message: Message) -> Result<()> {
         self.write(move |tx| {
-            tx.message(&message.chat, message.sort_key)?
+            tx.message(&message.chat, message.local_id)?
                 .map_or(Ok(()), |message| tx.delete_locally(&message))
         })
         .await
@@ -220,14 +249,45 @@ impl Roost {
     /// Returns the number of outgoing messages and chat settings that the server has not accepted
     /// yet.
     pub async fn pending_count(&self) -> Result<u32> {
-        self.read(|tx| Ok(tx.pending_count()? + tx.unsynced_states()?.len() as u32))
-            .await
+        self.read(pending_count).await
     }
 
-    /// Marks all messages of a chat as read, on all of the user's devices.
+    /// Waits until `pending_count` is 0. Returns false if `timeout_ms` elapses first. Unlike
+    /// `sync`, it does not connect a paused client.
+    ///
+    /// # Errors
+    /// `NotSignedIn`; `DeviceRemoved`.
+    pub async fn flush(&self, timeout_ms: u32) -> Result<bool> {
+        let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
+        self.with_login(async move |Login { database, .. }| {
+            let mut written = database.notifier.written.subscribe();
+            let count =
+                |tx: &Transaction<'_>| tx.check_is_active().and_then(|()| pending_count(tx));
+            while database.transact(count).await? > 0 {
+                if timeout_at(deadline, written.changed()).await.is_err() {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        })
+        .await
+    }
+
+    /// Returns the last 100 failures that have not been dismissed, oldest first. A message that
+    /// cannot be sent is not among them, because its `status` reports that.
+    pub async fn get_failures(&self) -> Result<Vec<Failure>> {
+        self.read(|tx| tx.failures()).await
+    }
+
+    /// Removes a failure from the list.
+    pub async fn dismiss_failure(&self, id: i64) -> Result<()> {
+        self.write(move |tx| tx.dismiss_failure(id)).await
+    }
+
+    /// Marks all messages of a chat as read, on all of the user's devices. The sender of a message
+    /// request is not told.
     pub async fn mark_read(&self, chat: String) -> Result<()> {
-        self.write(move |tx| tx.update_chat(&chat, ChatRow::mark_read))
-            .await
+        self.write(move |tx| tx.mark_read(&chat)).await
     }
 
     /// Changes the state of a chat. All but the draft reach the user's other devices, and the last
@@ -280,7 +340,7 @@ impl Roost {
     /// the server deletes a file once all devices have downloaded it. Returns false, and keeps the
     /// file, if the message is queued or can be resent.
     pub async fn evict_file(&self, message: Message) -> Result<bool> {
-        self.write(move |tx| tx.evict_file(&message.chat, message.sort_key))
+        self.write(move |tx| tx.evict_file(&message.chat, message.local_id))
             .await
     }
 
@@ -288,9 +348,9 @@ impl Roost {
     pub async fn evict_files(&self, chat: String) -> Result<()> {
         let id = chat.clone();
         // One transaction per file, because its journal is as large as what it deletes.
-        for sort_key in self.read(move |tx| tx.stored_files(&id)).await? {
+        for local_id in self.read(move |tx| tx.stored_files(&id)).await? {
             let chat = chat.clone();
-            self.write(move |tx| tx.evict_file(&chat, sort_key)).await?;
+            self.write(move |tx| tx.evict_file(&chat, local_id)).await?;
         }
         Ok(())
     }
@@ -299,7 +359,7 @@ impl Roost {
     pub async fn get_file(&self, message: Message) -> Result<Option<FileData>> {
         self.read(move |tx| {
             let message = tx
-                .message(&message.chat, message.sort_key)?
+                .message(&message.chat, message.local_id)?
                 .unwrap_or_default();
             let Some(file) = message.file().filter(|file| file.is_downloaded) else {
                 return Ok(None);
@@ -341,7 +401,7 @@ impl Roost {
     async fn empty_chat(&self, chat: String, is_deletion: bool) -> Result<()> {
         self.with_login(async move |login| {
             let ChatRow {
-                id, sort_key_max, ..
+                id, local_id_max, ..
             } = login
                 .database
                 .transact(move |tx| {
@@ -353,7 +413,7 @@ impl Roost {
                 let id = id.clone();
                 if login
                     .database
-                    .transact(move |tx| tx.clear_chat_step(&id, sort_key_max))
+                    .transact(move |tx| tx.clear_chat_step(&id, local_id_max))
                     .await?
                 {
                     return Ok(());
@@ -362,4 +422,8 @@ impl Roost {
         })
         .await
     }
+}
+
+fn pending_count(tx: &Transaction<'_>) -> Result<u32> {
+    Ok(tx.pending_count()? + tx.unsynced_states()?.len() as u32)
 }

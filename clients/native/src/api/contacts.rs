@@ -2,10 +2,12 @@
 
 use std::collections::HashMap;
 
+use prost::Message as _;
+use ring::digest;
 use roost_api::accounts as wire;
 use roost_api::v1::{self, EphemeralEvent, ephemeral_event};
 
-use super::Roost;
+use super::{Roost, call_once};
 use crate::context::{Login, call};
 use crate::text::{is_address, is_group};
 use crate::workers::presence;
@@ -28,11 +30,7 @@ impl Roost {
 
     /// Fetches a profile again in the background. Profiles are otherwise cached for an hour.
     pub fn refresh_profile(&self, id: String) {
-        self.context
-            .database
-            .notifier
-            .stale_profiles
-            .send_if_modified(|ids| is_address(&id) && ids.insert(id));
+        self.context.database.refresh_profile(id);
     }
 
     /// Changes the user's own profile.
@@ -41,22 +39,27 @@ impl Roost {
     /// `Invalid` if the avatar is too large; `Server` with `INVALID` if the name is too long.
     pub async fn set_profile(&self, patch: ProfilePatch) -> Result<()> {
         patch.avatar.iter().try_for_each(Avatar::validate)?;
+        let request = wire::UpdateProfileRequest {
+            name: patch.name.clone(),
+            avatar: patch.avatar.clone().map(Into::into),
+            contacts_only: patch.contacts_only,
+            is_unlisted: patch.is_unlisted,
+        };
         self.with_login(async move |login| {
-            let request = wire::GetProfileRequest {
-                user: login.me.user,
-            };
-            let mut profile = call!(login.rpc, get_profile, request)?;
-            profile.name = patch.name.unwrap_or(profile.name);
-            profile.contacts_only = patch.contacts_only.unwrap_or(profile.contacts_only);
-            profile.is_unlisted = patch.is_unlisted.unwrap_or(profile.is_unlisted);
-            if let Some(avatar) = patch.avatar {
-                (profile.avatar, profile.avatar_type) = (avatar.bytes.into(), avatar.mime_type);
-            }
-            call!(login.rpc, set_profile, profile.clone())?;
-            login
-                .database
-                .transact(|tx| tx.store_fetched_profile(&tx.me.user, profile))
-                .await
+            call!(login.rpc, update_profile, request)?;
+            // This invalidates a fetch in progress.
+            login.database.refresh_profile(login.me.user);
+            let store = login.database.transact(move |tx| {
+                if let Some(Avatar { bytes, .. }) = &patch.avatar {
+                    tx.store_avatar(&tx.me.user, &avatar_id(bytes), bytes)?;
+                }
+                tx.update_profile(&tx.me.user, |profile| {
+                    profile.name = patch.name.unwrap_or_else(|| profile.name.clone());
+                    profile.contacts_only = patch.contacts_only.unwrap_or(profile.contacts_only);
+                    profile.is_unlisted = patch.is_unlisted.unwrap_or(profile.is_unlisted);
+                })
+            });
+            store.await
         })
         .await
     }
@@ -196,7 +199,8 @@ impl Roost {
     }
 
     /// Reports a user, or one of their messages, to the moderators. They get the message's text,
-    /// file name and thumbnail. `reason` has at most 1,024 bytes.
+    /// file name and thumbnail. `reason` has at most 1,024 bytes. Repeating the call after an error
+    /// does not file a second report.
     ///
     /// # Errors
     /// `Server` with `FORBIDDEN` unless the account's `can_report` is set, or `TOO_MANY_REQUESTS`;
@@ -213,17 +217,20 @@ impl Roost {
         {
             return Err(Error::invalid("the message has another author"));
         }
-        let id = uuid::Uuid::new_v4().to_string();
         let message = message.map(reported_message);
         let request = v1::Report {
-            id,
             user,
             reason,
             message,
-            reporter: String::new(),
+            ..v1::Report::default()
         };
-        self.with_login(async |login| call!(login.rpc, report, request).map(drop))
-            .await
+        self.with_login(async |login| {
+            let arguments = request.encode_to_vec();
+            let rpc = &login.rpc;
+            let report = |id| async move { call!(rpc, report, v1::Report { id, ..request }) };
+            call_once(&login, &arguments, report).await.map(drop)
+        })
+        .await
     }
 
     /// Sends a best-effort typing notification to a user or group.
@@ -340,6 +347,23 @@ async fn update_contact(
     };
     change(&mut request);
     call!(login.rpc, set_contact, request).map(drop)
+}
+
+/// See `Profile.avatar_id`.
+fn avatar_id(bytes: &[u8]) -> String {
+    if bytes.is_empty() {
+        return String::new();
+    }
+    hex::encode(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, bytes))
+}
+
+impl From<Avatar> for wire::Avatar {
+    fn from(avatar: Avatar) -> Self {
+        Self {
+            avatar: avatar.bytes.into(),
+            avatar_type: avatar.mime_type,
+        }
+    }
 }
 
 fn reported_message(message: Message) -> v1::ReportedMessage {

@@ -1,15 +1,21 @@
 //! Group management. Each change also appears as a message in the group's chat.
 
+use prost::Message as _;
 use roost_api::{accounts as wire, v1};
 
-use super::Roost;
+use super::{Roost, call_once};
 use crate::context::{Login, call};
+use crate::workers::fetch_group;
 use crate::{
-    Avatar, Error, GroupInfo, GroupMember, GroupPatch, GroupReceipts, GroupRole, Message, Result,
+    Avatar, Error, Group, GroupMember, GroupPatch, GroupReceipts, GroupRole, Message, Result,
 };
 
+/// Maximum number of fetches after a change. Its own notices can overtake the first ones.
+const REFRESH_ATTEMPTS_MAX: u32 = 3;
+
 impl Roost {
-    /// Creates a group that the user owns.
+    /// Creates a group that the user owns. After an error, repeating the call with the same
+    /// arguments does not create a second group, even after a restart.
     ///
     /// # Errors
     /// `Server` with `INVALID` if the name is empty or too long, or a member's id is malformed.
@@ -18,26 +24,40 @@ impl Roost {
     /// ```
     #[doc = include_str!("../../doc-examples/groups.rs")]
     /// ```
-    pub async fn create_group(&self, name: String, members: Vec<String>) -> Result<GroupInfo> {
-        let request = wire::CreateGroupRequest {
-            group: format!("group.{}", uuid::Uuid::new_v4()),
+    pub async fn create_group(&self, name: String, members: Vec<String>) -> Result<Group> {
+        let mut request = wire::CreateGroupRequest {
+            group: String::new(),
             name,
             members,
         };
         self.with_login(async |login| {
-            store_joined(&login, call!(login.rpc, create_group, request)?).await
+            let login = &login;
+            call_once(login, &request.encode_to_vec(), |id| async move {
+                request.group = format!("group.{id}");
+                let id = request.group.clone();
+                join(login, id, async { call!(login.rpc, create_group, request) }).await
+            })
+            .await
         })
         .await
     }
 
-    /// Fetches a group and its members.
+    /// Returns a group and its members from the store, also after the user has left it. It makes a
+    /// request only if this device has never had the members.
     ///
     /// # Errors
-    /// `Server` with `NOT_FOUND` unless the user is a member.
-    pub async fn get_group(&self, group: String) -> Result<GroupInfo> {
-        let request = wire::GetGroupRequest { group };
-        self.with_login(async |login| call!(login.rpc, get_group, request).map(GroupInfo::from))
-            .await
+    /// For that request, `Server` with `NOT_FOUND` unless the user is a member.
+    pub async fn get_group(&self, group: String) -> Result<Group> {
+        let id = group.clone();
+        if let Some(stored) = self.read(move |tx| tx.group(&id)).await? {
+            return Ok(stored);
+        }
+        self.with_login(async |login| {
+            fetch_group(&login, &group).await?;
+            let stored = login.database.transact(move |tx| tx.group(&group)).await?;
+            stored.ok_or_else(|| Error::internal("the server returned another group"))
+        })
+        .await
     }
 
     /// Changes a group. Any member can leave; other changes require an admin, and roles an owner.
@@ -55,19 +75,25 @@ impl Roost {
             avatar,
         } = patch;
         let request = wire::ChangeGroupRequest {
-            group,
+            group: group.clone(),
             name: name.unwrap_or_default(),
             add,
             remove,
             roles: roles.into_iter().map(Into::into).collect(),
             only_admins_post,
-            avatar: avatar.map(|avatar| wire::GroupAvatar {
-                avatar: avatar.bytes.into(),
-                avatar_type: avatar.mime_type,
-            }),
+            avatar: avatar.map(Into::into),
         };
-        self.with_login(async |login| call!(login.rpc, change_group, request).map(drop))
-            .await
+        self.with_login(async move |login| {
+            call!(login.rpc, change_group, request)?;
+            for _ in 0..REFRESH_ATTEMPTS_MAX {
+                // After an error, the notices bring the change.
+                if fetch_group(&login, &group).await != Ok(false) {
+                    break;
+                }
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Returns a code with which anyone can join a group, and invalidates the previous one.
@@ -84,10 +110,11 @@ impl Roost {
     ///
     /// # Errors
     /// `Server` with `NOT_FOUND` if the code is not valid.
-    pub async fn join_group(&self, group: String, code: String) -> Result<GroupInfo> {
+    pub async fn join_group(&self, group: String, code: String) -> Result<Group> {
         let request = wire::JoinGroupRequest { group, code };
         self.with_login(async |login| {
-            store_joined(&login, call!(login.rpc, join_group, request)?).await
+            let id = request.group.clone();
+            join(&login, id, async { call!(login.rpc, join_group, request) }).await
         })
         .await
     }
@@ -118,32 +145,20 @@ impl Roost {
     }
 }
 
-async fn store_joined(login: &Login, group: wire::Group) -> Result<GroupInfo> {
-    login
-        .database
-        .transact(|tx| tx.store_group(&group).map(|()| group.into()))
-        .await
-}
-
-impl From<wire::Group> for GroupInfo {
-    fn from(group: wire::Group) -> Self {
-        let members = group.members.into_iter().map(|member| GroupMember {
-            role: match member.role() {
-                v1::GroupRole::Unspecified | v1::GroupRole::Member => GroupRole::Member,
-                v1::GroupRole::Admin => GroupRole::Admin,
-                v1::GroupRole::Owner => GroupRole::Owner,
-            },
-            user: member.user,
-            is_invited: member.is_invited,
-        });
-        Self {
-            id: group.group,
-            name: group.name,
-            members: members.collect(),
-            only_admins_post: group.only_admins_post,
-            mute_ends_ms: crate::clamp(group.mute_ends_ms),
-        }
-    }
+/// Makes a call with which the user becomes a member, and stores its response.
+async fn join(
+    Login { database, .. }: &Login,
+    id: String,
+    call: impl Future<Output = Result<wire::Group>>,
+) -> Result<Group> {
+    let version = database.transact(move |tx| tx.group_version(&id)).await?;
+    let group = call.await?;
+    let store = database.transact(move |tx| {
+        tx.store_membership(&group)?;
+        tx.store_group(group.clone(), version)?;
+        Ok(group.into())
+    });
+    store.await
 }
 
 impl From<GroupMember> for v1::GroupMember {

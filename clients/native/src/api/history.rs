@@ -185,7 +185,7 @@ async fn read_archive(database: Database, path: String, passphrase: String) -> R
         return Err(ArchiveProblem::Format.into());
     }
     let key = Key::from_passphrase(&passphrase, &read(SALT_BYTES, ArchiveProblem::Damaged)?);
-    let mut importer = Importer::new(database.now_ms(), false);
+    let mut importer = Importer::new(false);
     for index in 0.. {
         let length =
             bytes::Buf::get_u32(&mut &read(size_of::<u32>(), ArchiveProblem::Damaged)?[..]);

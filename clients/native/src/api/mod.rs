@@ -9,6 +9,7 @@ mod history;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ring::digest;
 use roost_api::v1::Code;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Mutex, broadcast};
@@ -18,6 +19,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::context::{Context, Control, Login, wait_for};
 use crate::store::Transaction;
 use crate::{ConnectionState, Error, Event, Options, Result, SyncResult, workers};
+
+/// Maximum time for which a call waits for the server to confirm a sign-out.
+const SIGN_OUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One device's chats and its session with the cluster. Releasing it closes both.
 ///
@@ -40,7 +44,7 @@ pub(crate) enum Goal {
 
 /// A stream of events.
 pub struct EventStream {
-    events: Mutex<broadcast::Receiver<Event>>,
+    events: Mutex<broadcast::Receiver<Arc<Event>>>,
     closed: CancellationToken,
 }
 
@@ -106,8 +110,9 @@ impl Roost {
             .send_if_modified(|control| std::mem::take(&mut control.is_paused));
     }
 
-    /// Connects even while paused, receives the waiting messages, sends the outbox and finishes the
-    /// queued downloads. For a push notification or a background job, use `sync_notifications`.
+    /// Connects even while paused, receives the waiting messages, sends the outbox, fetches new
+    /// groups and finishes the queued downloads. For a push notification or a background job, use
+    /// `sync_notifications`.
     ///
     /// Returns false if `timeout_ms` elapses or `pause` is called first, or if another process has
     /// the session. That process then stores the messages, unless it was frozen without `pause`.
@@ -139,19 +144,43 @@ impl Roost {
             .await
     }
 
+    /// Like `sync_notifications`, without connecting. While the app is connected, call it after a
+    /// `Changed` event to keep the visible notifications up to date.
+    pub async fn take_notifications(&self) -> Result<SyncResult> {
+        self.read(|tx| tx.take_notifications(true)).await
+    }
+
+    /// Keeps a chat's current messages out of this device's notifications. They stay unread. Call
+    /// it when the user swipes the notification away.
+    pub async fn dismiss_notification(&self, chat: String) -> Result<()> {
+        self.write(move |tx| tx.dismiss_notification(&chat)).await
+    }
+
     async fn sync_until(&self, timeout_ms: u32, goal: Goal) -> Result<bool> {
         self.spawn(async move |context| {
             let paused = context.pause_requested.notified();
-            let login = context.login().await?;
+            let duration = Duration::from_millis(timeout_ms.into());
+            let sign_outs = workers::finish_sign_outs(&context);
+            let sign_outs = timeout(duration.min(SIGN_OUT_TIMEOUT), sign_outs);
+            let login = match context.login().await {
+                Ok(login) => login,
+                // The push may be for an account that has signed out.
+                Err(error) => {
+                    tokio::select! {
+                        _ = sign_outs => {}
+                        () = paused => {}
+                    }
+                    return Err(error);
+                }
+            };
             // This also replaces a connection that died while the process was frozen.
             context
                 .control
                 .send_modify(|control| control.sync_count += 1);
             context.set_state(ConnectionState::Connecting);
-            let duration = Duration::from_millis(timeout_ms.into());
             let work = timeout(duration, catch_up(&context, &login, goal));
             let result = tokio::select! {
-                result = work => result.unwrap_or(Ok(false)),
+                (result, _) = futures::future::join(work, sign_outs) => result.unwrap_or(Ok(false)),
                 () = paused => Ok(false),
             };
             context.control.send_if_modified(|control| {
@@ -199,14 +228,18 @@ impl Roost {
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let login = self.context.login().await?;
-        let result = self.spawn(|_| work(login)).await;
-        result.map_err(|error| {
-            if error.is_device_removed() {
-                Error::DeviceRemoved
-            } else {
-                error
+        let database = login.database.clone();
+        let work = work(login);
+        self.spawn(async move |_| match work.await {
+            Err(error) if error.is_device_removed() => {
+                if error.is_device_wiped() {
+                    database.wipe(true).await?;
+                }
+                Err(Error::DeviceRemoved)
             }
+            result => result,
         })
+        .await
     }
 }
 
@@ -215,7 +248,7 @@ impl EventStream {
     pub async fn next(&self) -> Option<Event> {
         let event = async {
             match self.events.lock().await.recv().await {
-                Ok(event) => Some(event),
+                Ok(event) => Some(Arc::unwrap_or_clone(event)),
                 Err(broadcast::error::RecvError::Lagged(_)) => Some(Event::Reload),
                 Err(broadcast::error::RecvError::Closed) => None,
             }
@@ -227,6 +260,28 @@ impl EventStream {
     pub fn cancel(&self) {
         self.closed.cancel();
     }
+}
+
+/// Makes a call that must not take effect twice. `call` gets a random id, which is the same for a
+/// retry with the same `arguments`, even after a restart.
+pub(crate) async fn call_once<T, F: Future<Output = Result<T>>>(
+    Login { database, .. }: &Login,
+    arguments: &[u8],
+    call: impl FnOnce(String) -> F,
+) -> Result<T> {
+    let hash = digest::digest(&digest::SHA256, arguments);
+    let id = database.transact(move |tx| tx.begin_request(hash.as_ref()));
+    let result = call(id.await?).await;
+    if result
+        .as_ref()
+        .err()
+        .is_none_or(|it| it.final_code().is_some())
+    {
+        database
+            .transact(move |tx| tx.finish_request(hash.as_ref()))
+            .await?;
+    }
+    result
 }
 
 /// Starts the one thread that runs the workers and the calls to the server.
@@ -282,7 +337,9 @@ pub(crate) async fn catch_up(context: &Context, login: &Login, goal: Goal) -> Re
         }
         if is_caught_up {
             let work = |tx: &Transaction<'_>| {
-                let is_flushed = tx.unsynced_states()?.is_empty() && tx.pending_count()? == 0;
+                let is_flushed = tx.unsynced_states()?.is_empty()
+                    && tx.pending_count()? == 0
+                    && !tx.is_fetching_groups()?;
                 Ok((is_flushed, tx.downloads()?, tx.device()?.cursor))
             };
             let (is_flushed, downloads, cursor) = context.database.transact(work).await?;

@@ -5,8 +5,8 @@ use roost_api::history::{self as wire, Part, message};
 use roost_api::v1::{Reference, Relation, Status};
 use serde::{Deserialize, Serialize};
 
-use crate::store::Transaction;
 use crate::store::chats::ChatRow;
+use crate::store::{Transaction, order};
 use crate::text::is_group;
 use crate::{Content, DeliveryStatus, Message, Result, SYSTEM_CHAT, body};
 
@@ -21,8 +21,8 @@ const MESSAGE_BYTES: i64 = 2 << 10;
 pub(crate) struct Exporter {
     chat: String,
     /// The sort key of the last message that has been exported completely.
-    before: i64,
-    /// The sort key of a partly exported file, and the number of bytes exported.
+    before: String,
+    /// The local id of a partly exported file, and the number of bytes exported.
     partial_file: Option<(i64, i64)>,
     /// Estimates for reporting progress. The total is 0 before the first part.
     done_bytes: i64,
@@ -54,7 +54,8 @@ impl Exporter {
                 continue;
             }
             if chat.id != self.chat {
-                (self.chat, self.before, self.partial_file) = (chat.id.clone(), i64::MAX, None);
+                (self.chat, self.before, self.partial_file) =
+                    (chat.id.clone(), order::END.to_owned(), None);
             }
             part.chats
                 .push(archived_chat(tx, chat, self.next_messages(tx, limit)?)?);
@@ -75,14 +76,14 @@ impl Exporter {
         let mut messages = Vec::new();
         while self.done_bytes < limit
             && let Some(message) = tx
-                .with_quotes(tx.messages_before(&self.chat, self.before, 1)?)?
+                .with_quotes(tx.messages_before(&self.chat, &self.before, 1)?)?
                 .pop()
         {
             let message = tx.confirmed(message)?;
             let partial = self
                 .partial_file
                 .take()
-                .filter(|(key, _)| *key == message.sort_key);
+                .filter(|(key, _)| *key == message.local_id);
             if let Some(mut archived) = archived_message(message.clone()) {
                 if let Some(file) = message.file().filter(|file| file.is_downloaded) {
                     let offset = partial.map_or(0, |(_, offset)| offset);
@@ -92,7 +93,7 @@ impl Exporter {
                     })?;
                     let end = offset + bytes.len() as i64;
                     self.partial_file =
-                        (offset < end && end < file.size_bytes).then_some((message.sort_key, end));
+                        (offset < end && end < file.size_bytes).then_some((message.local_id, end));
                     (archived.file_offset, archived.file_chunk) = (offset as u64, bytes.into());
                 }
                 self.done_bytes += MESSAGE_BYTES + archived.encoded_len() as i64;
@@ -120,7 +121,6 @@ fn archived_chat(
         id: chat.id,
         messages,
         timestamp_ms: chat.timestamp_ms as u64,
-        unread: chat.unread,
         state: Some(chat.state),
         is_message_request: chat.is_message_request == Some(true),
         has_sent_message: chat.has_sent_message,
@@ -132,6 +132,11 @@ fn archived_chat(
 /// Returns `None` for a message that the server has not accepted, because two devices must never
 /// send the same message.
 fn archived_message(message: Message) -> Option<wire::Message> {
+    let order = message.order()?;
+    let message_ref = match message.content {
+        Content::GroupChanged { .. } => order,
+        _ => message.message_ref?,
+    };
     let content = match message.content {
         Content::Custom { .. } => body::encode_custom(&message).map(message::Content::Custom),
         Content::Text => Some(message::Content::Text(message.text)),
@@ -172,12 +177,13 @@ fn archived_message(message: Message) -> Option<wire::Message> {
             }
         });
     Some(wire::Message {
-        message_ref: Some(message.message_ref.or(message.queue_position)?.into()),
+        message_ref: Some(message_ref.into()),
         queue_position: message.queue_position.map(Into::into),
         id: message.id,
         author: message.author,
         timestamp_ms: message.timestamp_ms as u64,
-        stored_at_us: message.sort_key as u64,
+        order: order.seq as u64,
+        is_unread: message.is_unread,
         content,
         status: status.into(),
         is_status_unknown: message.is_status_unknown,

@@ -7,9 +7,10 @@ use roost_api::v1::{Relation, Status};
 use serde::{Deserialize, Serialize};
 
 use crate::store::Transaction;
-use crate::store::chats::{ChatRow, ReadPosition};
+use crate::store::chats::ChatRow;
 use crate::store::receipts::next_status;
 use crate::store::revisions::Revision;
+use crate::store::unread::ReadPosition;
 use crate::text::{is_address, is_group};
 use crate::{
     ArchiveProblem, Content, DeliveryStatus, Message, Quote, Result, Version, body, clamp,
@@ -18,21 +19,15 @@ use crate::{
 /// The progress of an import.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Importer {
-    /// Imported messages are placed before those that this device stores after this time.
-    started_at_ms: i64,
     /// Whether this device has seen all receipts and read marks since the export. That is true for
     /// a transfer, but not for a file.
     is_current: bool,
     chat: String,
-    /// The sort key of the last imported message. Each message is placed below the previous one, so
-    /// the order is preserved even if the two devices' clocks differ.
-    ceiling: i64,
 }
 
 impl Importer {
-    pub(crate) fn new(started_at_ms: i64, is_current: bool) -> Self {
+    pub(crate) fn new(is_current: bool) -> Self {
         Self {
-            started_at_ms,
             is_current,
             ..Self::default()
         }
@@ -57,8 +52,8 @@ impl Importer {
         for archived in part.chats.into_iter().filter(|chat| is_address(&chat.id)) {
             let mut chat = tx.chat_row(&archived.id)?;
             if self.chat != chat.id {
-                self.merge_settings(tx, &mut chat, &archived)?;
-                (self.chat, self.ceiling) = (archived.id, self.started_at_ms * 1000);
+                Self::merge_settings(tx, &mut chat, &archived)?;
+                self.chat = archived.id;
             }
             // The other device may have received a message before this device got its response.
             let unconfirmed: Vec<(String,)> = tx.rows(
@@ -79,7 +74,6 @@ impl Importer {
 
     /// Merges a chat's state, and copies the settings that this device does not know.
     fn merge_settings(
-        &self,
         tx: &Transaction<'_>,
         chat: &mut ChatRow,
         archived: &wire::Chat,
@@ -104,9 +98,6 @@ impl Importer {
         chat.timestamp_ms = chat
             .timestamp_ms
             .max(clamp(archived.timestamp_ms).min(tx.now_ms));
-        if self.is_current && (chat.unread > 0 || tx.is_chat_empty(&chat.id)?) {
-            chat.unread = chat.unread.max(archived.unread);
-        }
         tx.update_profile(&chat.id, |profile| {
             if is_group(&profile.id) && profile.name.is_empty() {
                 profile.name.clone_from(&archived.name);
@@ -115,7 +106,7 @@ impl Importer {
     }
 
     fn import_message(
-        &mut self,
+        &self,
         tx: &Transaction<'_>,
         chat: &mut ChatRow,
         archived: wire::Message,
@@ -127,11 +118,13 @@ impl Importer {
         if chat.has_cleared(&message) {
             return Ok(());
         }
-        match self.place(tx, &mut message)? {
-            Some(stored) => update(tx, &stored, &message, status)?,
+        match find_stored(tx, &message)? {
+            Some(stored) => {
+                message.local_id = stored.local_id;
+                update(tx, &stored, &message, status)?;
+            }
             None => self.insert(tx, chat, &mut message)?,
         }
-        self.ceiling = self.ceiling.min(message.sort_key);
         tx.index_message(&message, true)?;
         let message = tx.reload(&message)?;
         if let Some(file) = message
@@ -142,31 +135,6 @@ impl Importer {
             tx.complete_file(message)?;
         }
         Ok(())
-    }
-
-    /// Assigns a message its sort key, and returns this device's copy if there is one.
-    fn place(&self, tx: &Transaction<'_>, message: &mut Message) -> Result<Option<Message>> {
-        if let Some(stored) = tx.find_copy(message)? {
-            message.sort_key = stored.sort_key;
-            return Ok(Some(stored));
-        }
-        if let Some(sort_key) = tx.find_resent(message)?
-            && let Some(stored) = tx.message(&message.chat, sort_key)?
-        {
-            message.sort_key = sort_key;
-            return Ok(Some(stored));
-        }
-        message.sort_key = message.sort_key.min(self.ceiling);
-        while let Some(stored) = tx.message(&message.chat, message.sort_key)? {
-            // A message's ref changes if it is resent after a restore.
-            if (&stored.id, &stored.author) == (&message.id, &message.author)
-                && message.message_ref.is_some()
-            {
-                return Ok(Some(stored));
-            }
-            message.sort_key -= 1;
-        }
-        Ok(None)
     }
 
     fn insert(
@@ -180,23 +148,44 @@ impl Importer {
         if message.is_own && !message.is_status_unknown {
             tx.resolve_status(message, Status::Accepted)?;
         }
-        chat.sort_key_max = chat.sort_key_max.max(message.sort_key);
-        if chat.unread > 0 && !message.is_own && message.message_ref.is_some() {
-            chat.last_incoming = chat.last_incoming.or(ReadPosition::of(message));
+        message.local_id = chat.next_local_id(tx.now_ms);
+        let position = ReadPosition::of(message);
+        message.is_unread &= self.is_current
+            && message.message_ref.is_some()
+            && !message.is_own
+            && !message.is_deleted()
+            && position.is_some_and(|it| !chat.has_read(it.queue_position));
+        let queue_position = |it: Option<ReadPosition>| it.map(|it| it.queue_position);
+        if message.is_unread && queue_position(position) > queue_position(chat.last_incoming) {
+            chat.last_incoming = position;
         }
+        tx.fetch_if_unknown(&message.author)?;
         if let Some(sent_at_ms) = message.sent_at_ms {
             const SQL: &str = "REPLACE INTO dedup VALUES (?, ?, ?, 0, ?, ?)";
             let Message {
                 chat,
                 author,
                 id,
-                sort_key,
+                local_id,
                 ..
             } = &*message;
-            tx.execute(SQL, (sent_at_ms, chat, author, id, sort_key))?;
+            tx.execute(SQL, (sent_at_ms, chat, author, id, local_id))?;
         }
         tx.put_message(message)
     }
+}
+
+/// Returns this device's copy of a message, whose ref differs if it was resent after a restore.
+fn find_stored(tx: &Transaction<'_>, message: &Message) -> Result<Option<Message>> {
+    if let Some(stored) = tx.find_copy(message)? {
+        return Ok(Some(stored));
+    }
+    if let Some(local_id) = tx.find_resent(message)?
+        && let Some(stored) = tx.message(&message.chat, local_id)?
+    {
+        return Ok(Some(stored));
+    }
+    tx.find_in_place(message)
 }
 
 /// Applies the changes that are certain to be newer than this device's copy.
@@ -237,9 +226,10 @@ fn update(
     Ok(())
 }
 
-/// Returns the stored form of a message. Its sort key is still the exporting device's.
+/// Returns the stored form of a message. It has no local id yet.
 fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message) -> Message {
     let status = next_status(DeliveryStatus::Accepted, archived.status());
+    let message_ref = archived.message_ref.unwrap_or_default().into();
     let decode = |body: std::result::Result<_, _>| {
         body::decode(body.unwrap_or(Body::Unsupported)).unwrap_or_default()
     };
@@ -260,7 +250,7 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
             added,
             removed,
         })) => {
-            archived.queue_position = archived.message_ref.take();
+            archived.message_ref = None;
             (
                 Content::GroupChanged {
                     name,
@@ -276,9 +266,11 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
     };
     let is_own = archived.author == tx.me.user && archived.message_ref.is_some();
     archived.reactions.retain(|_, emoji| is_emoji(emoji));
-    Message {
+    let mut message = Message {
         chat: chat.to_owned(),
-        sort_key: clamp(archived.stored_at_us),
+        local_id: 0,
+        sort_key: String::new(),
+        is_unread: archived.is_unread,
         id: archived.id,
         author: archived.author,
         is_own,
@@ -307,5 +299,7 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
                 (key, Version { seq, sent_at_ms })
             })
             .collect(),
-    }
+    };
+    message.set_order(message_ref, archived.order);
+    message
 }

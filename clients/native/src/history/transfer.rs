@@ -76,7 +76,7 @@ pub(crate) fn request(tx: &Transaction<'_>, link_secret: Option<Key>) -> Result<
         started_at_ms: tx.now_ms,
         link_secret,
         private_key: Some(private_key),
-        importer: Importer::new(tx.now_ms, true),
+        importer: Importer::new(true),
         ..TransferRow::default()
     };
     row.signal(tx, Signal::Request(wire::Request { device_name, proof }))

@@ -4,12 +4,12 @@
 use std::collections::HashMap;
 
 use roost_api::chat_state::BATCH_MAX;
-use roost_api::v1::{ChatState, Flag};
+use roost_api::v1::{ChatState, Code, Flag};
 
 use super::Transaction;
 use super::chats::ChatRow;
 use crate::text::{is_address, is_group};
-use crate::{Cursor, Message, Result, clamp};
+use crate::{Cursor, FailedAction, Message, Result, clamp};
 
 /// Approximate size that one transaction deletes when a chat is cleared. Its journal needs as much
 /// free space.
@@ -81,9 +81,17 @@ impl Transaction<'_> {
         Ok(chats.iter().map(ChatRow::named_state).collect())
     }
 
-    /// Records that the server has handled these states.
-    pub(crate) fn confirm_states(&self, states: &[ChatState]) -> Result<()> {
+    /// Records that the server has handled these states. After a rejection, such as for too many
+    /// chats, the changes stay on this device.
+    pub(crate) fn confirm_states(
+        &self,
+        states: &[ChatState],
+        rejection: Option<Code>,
+    ) -> Result<()> {
         states.iter().try_for_each(|state| {
+            if let Some(code) = rejection {
+                self.record_failure(&state.chat, FailedAction::ChatSettings, None, code)?;
+            }
             self.update_chat(&state.chat, |chat| {
                 chat.needs_sync &= chat.named_state() != *state;
             })
@@ -112,10 +120,10 @@ impl Transaction<'_> {
         self.put_chat(&chat)
     }
 
-    /// Deletes some of a chat's messages up to a sort key. Returns true once none remain.
+    /// Deletes some of a chat's messages up to a local id. Returns true once none remain.
     pub(crate) fn clear_chat_step(&self, id: &str, up_to: i64) -> Result<bool> {
-        let rest = self.delete_some(id, 0, |message| message.sort_key <= up_to)?;
-        Ok(rest.is_none_or(|sort_key| sort_key > up_to))
+        let rest = self.delete_some(id, 0, |message| message.local_id <= up_to)?;
+        Ok(rest.is_none_or(|local_id| local_id > up_to))
     }
 
     /// Deletes some of the messages that another device has cleared. Returns false if there is no
@@ -139,7 +147,6 @@ impl Transaction<'_> {
         }
         let cut = |state: &ChatState| (state.deleted, state.cleared_entries, state.cleared_sent_ms);
         if cut(&chat.state) != cut(&old) {
-            chat.is_listed = Some(!chat.state.is_deleted());
             chat.clearing_from = Some(0);
         }
         if chat.state.accepted != old.accepted && !is_group(&chat.id) {
@@ -150,36 +157,30 @@ impl Transaction<'_> {
         Ok(true)
     }
 
-    /// Examines a bounded number of messages from the sort key `first` on, and deletes those that
-    /// match. Returns the sort key at which to continue, if there are more.
+    /// Examines a bounded number of messages from the local id `first` on, and deletes those that
+    /// match. Returns the local id at which to continue, if there are more.
     fn delete_some(
         &self,
         id: &str,
         mut first: i64,
         matches: impl Fn(&Message) -> bool,
     ) -> Result<Option<i64>> {
-        const UNREAD: &str = "SELECT count(*) FROM (SELECT 1 FROM messages
-            WHERE chat = ? AND json_valid(data) AND NOT data ->> 'is_own'
-              AND data ->> 'message_ref' NOTNULL LIMIT ?)";
+        const NEXT: &str = "WHERE chat = ? AND local_id >= ? ORDER BY local_id LIMIT 1";
         let mut bytes = 0;
-        let rest = loop {
-            let Some(message) = self.messages_from(id, first, 1)?.pop() else {
-                break None;
+        loop {
+            let Some(message) = self.select_messages(NEXT, (id, first))?.pop() else {
+                return Ok(None);
             };
             if bytes >= CLEAR_STEP_BYTES {
-                break Some(message.sort_key);
+                return Ok(Some(message.local_id));
             }
-            first = message.sort_key + 1;
+            first = message.local_id + 1;
             bytes += MESSAGE_BYTES;
             if matches(&message) {
                 bytes += message.text.len() as i64 + self.stored_size(&message)?;
                 self.delete_locally(&message)?;
             }
-        };
-        // Messages that were deleted unread are not reported as read.
-        let unread = self.value(UNREAD, (id, self.chat_row(id)?.unread))?;
-        self.update_chat(id, |chat| chat.unread = unread.unwrap_or(0))?;
-        Ok(rest)
+        }
     }
 }
 

@@ -1,11 +1,11 @@
-//! Chats: their settings, unread counts and read marks.
-
-use std::cmp::Reverse;
+//! Chats: their settings, and the chat list.
 
 use roost_api::v1::{ChatState, Flag};
 use rusqlite::Params;
 use serde::{Deserialize, Serialize};
 
+use super::order::NUMBER_MAX;
+use super::unread::ReadPosition;
 use super::{Transaction, chat_state};
 use crate::text::{is_address, is_group, needs_consent, preview};
 use crate::{Chat, ChatPatch, Cursor, Error, Message, Result, SYSTEM_CHAT};
@@ -19,9 +19,8 @@ const REMOVALS_MAX: usize = 1_024;
 pub(crate) struct ChatRow {
     pub(crate) id: String,
     pub(crate) timestamp_ms: i64,
-    /// The highest sort key ever used, even if its message has been deleted.
-    pub(crate) sort_key_max: i64,
-    pub(crate) unread: u32,
+    /// The highest local id ever used, even if its message has been deleted.
+    pub(crate) local_id_max: i64,
     /// Total size of the files in unread messages.
     pub(crate) unread_bytes: i64,
     pub(crate) last_incoming: Option<ReadPosition>,
@@ -29,30 +28,33 @@ pub(crate) struct ChatRow {
     pub(crate) read_position: Option<ReadPosition>,
     /// Whether the server has confirmed `read_position`.
     pub(crate) is_read_confirmed: bool,
-    /// The app has been asked to alert the user of the messages up to this sort key.
-    pub(crate) notified_key: i64,
+    /// The highest queue position that another device has reported as read.
+    pub(crate) read_elsewhere: Cursor,
+    /// The messages up to this local id no longer alert the user.
+    pub(crate) notified_id: i64,
+    /// The messages up to this local id stay out of notifications.
+    pub(crate) dismissed_id: i64,
     pub(crate) draft: String,
     /// The part that all of the user's devices share, without the chat's id.
     #[serde(with = "chat_state::wire_format")]
     pub(crate) state: ChatState,
     /// Whether the server may lack a part of `state`.
     pub(crate) needs_sync: bool,
-    /// Messages from this sort key on may have been cleared on another device.
+    /// Messages from this local id on may have been cleared on another device.
     pub(crate) clearing_from: Option<i64>,
     /// The highest `sent_at_ms` of the user's own messages.
     pub(crate) last_sent_ms: i64,
     pub(crate) is_message_request: Option<bool>,
     pub(crate) has_left: Option<bool>,
     pub(crate) added_by: Option<String>,
-    pub(crate) only_admins_post: bool,
     pub(crate) has_sent_message: bool,
-    /// Whether the chat is listed even while it is empty.
-    pub(crate) is_listed: Option<bool>,
     /// The members whom someone has removed and nobody has added since, oldest first.
     pub(crate) removals: Vec<Removal>,
+    /// The group's newest known change that removed a member, including one who left.
+    pub(crate) last_removal: Option<Cursor>,
     /// The incarnation of a user's group. Anyone can take over the address of a deleted one.
     pub(crate) incarnation: Option<i64>,
-    /// Sends up to this sort key were written for an earlier incarnation.
+    /// Sends up to this local id were written for an earlier incarnation.
     pub(crate) recreated_at: i64,
 }
 
@@ -61,34 +63,15 @@ pub(crate) struct ChatRow {
 pub(crate) struct Removal {
     pub(crate) user: String,
     pub(crate) removed_at_ms: i64,
-    /// The user must not read what has a higher sort key.
-    pub(crate) sort_key: i64,
     /// Whether a restore may have undone the removal.
     pub(crate) is_in_doubt: bool,
 }
 
-/// The position of an incoming message, as needed to report it as read.
-#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct ReadPosition {
-    /// Zero for a mark that only accepts a group.
-    pub(crate) queue_position: Cursor,
-    pub(crate) message_ref: Option<Cursor>,
-}
-
-impl ReadPosition {
-    pub(crate) fn of(message: &Message) -> Option<Self> {
-        Some(Self {
-            queue_position: message.queue_position?,
-            message_ref: message.message_ref,
-        })
-    }
-}
-
 impl ChatRow {
-    /// Allocates a sort key. Keys are times in microseconds, but never decrease.
-    pub(crate) fn next_sort_key(&mut self, now_ms: i64) -> i64 {
-        self.sort_key_max = (self.sort_key_max + 1).max(now_ms.saturating_mul(1000));
-        self.sort_key_max
+    /// Allocates a local id. Ids are times in microseconds, but never decrease.
+    pub(crate) fn next_local_id(&mut self, now_ms: i64) -> i64 {
+        self.local_id_max = (self.local_id_max + 1).max(now_ms.saturating_mul(1000));
+        self.local_id_max
     }
 
     pub(crate) fn named_state(&self) -> ChatState {
@@ -98,47 +81,47 @@ impl ChatRow {
         }
     }
 
-    pub(crate) fn mark_read(&mut self) {
-        if std::mem::take(&mut self.unread) > 0 {
-            (self.read_position, self.is_read_confirmed) = (self.last_incoming, false);
-        }
-    }
-
-    /// Records that `user` was removed. An earlier removal that a restore has undone still counts.
+    /// Records that `user` was removed.
     pub(super) fn record_removal(&mut self, user: &str, removed_at_ms: i64) {
-        let earlier = self.removals.extract_if(.., |removal| removal.user == user);
-        let sort_key = earlier.last().map_or(self.sort_key_max, |old| old.sort_key);
+        self.removals.retain(|removal| removal.user != user);
         self.removals.push(Removal {
             user: user.to_owned(),
             removed_at_ms,
-            sort_key,
             is_in_doubt: false,
         });
         self.removals
             .drain(..self.removals.len().saturating_sub(REMOVALS_MAX));
     }
 
-    /// Returns the `Send.last_removal` that ties the send with this sort key to its group.
-    pub(super) fn intended_group(&self, sort_key: i64) -> Option<Cursor> {
-        let incarnation = self.incarnation? - i64::from(sort_key <= self.recreated_at);
+    /// Returns the `Send.last_removal` that ties the send with this local id to its group.
+    pub(super) fn intended_group(&self, local_id: i64) -> Option<Cursor> {
+        let incarnation = self.incarnation? - i64::from(local_id <= self.recreated_at);
         Some(Cursor {
             incarnation,
             seq: 0,
         })
     }
 
-    /// Returns `Send.excluded` for the send with this sort key.
-    pub(super) fn excluded(self, sort_key: i64) -> Vec<String> {
-        let removals = self.removals.into_iter();
-        removals
-            .filter(|removal| removal.is_in_doubt && removal.sort_key < sort_key)
-            .map(|removal| removal.user)
-            .collect()
+    /// Records a change that removed a member. A seq of 0 stands for none.
+    pub(super) fn observe_removal(&mut self, position: Option<Cursor>) {
+        self.last_removal = self.last_removal.max(position.filter(|it| it.seq > 0));
+    }
+
+    /// Returns the members whose removal a restore may have undone.
+    pub(super) fn excluded_members(&self) -> Vec<String> {
+        let in_doubt = self.removals.iter().filter(|removal| removal.is_in_doubt);
+        in_doubt.map(|removal| removal.user.clone()).collect()
+    }
+
+    fn sort_key(&self) -> String {
+        let rank = u8::from(!self.state.is_pinned());
+        let age = NUMBER_MAX - self.timestamp_ms.clamp(0, NUMBER_MAX);
+        format!("{rank}{age:014x}{}", self.id)
     }
 
     /// Turns a previously unseen group into a message request.
     pub(super) fn require_consent(&mut self) {
-        if needs_consent(&self.id) && self.sort_key_max == 0 {
+        if needs_consent(&self.id) && self.local_id_max == 0 {
             self.is_message_request.get_or_insert(true);
         }
     }
@@ -159,37 +142,42 @@ impl Transaction<'_> {
     }
 
     /// A chat that cannot be decoded, or has lost its id, keeps only its messages.
-    fn select_chats(&self, clause: &str, params: impl Params) -> Result<Vec<ChatRow>> {
+    pub(super) fn select_chats(&self, clause: &str, params: impl Params) -> Result<Vec<ChatRow>> {
         let sql = format!(
             "SELECT CASE WHEN NOT json_valid(data) THEN '' WHEN data ->> 'id' = id THEN data END, id
              FROM chats {clause}"
         );
         self.documents_or(&sql, params, |row| {
             let id: String = row.get(1)?;
-            let last = self.messages_before(&id, i64::MAX, 1)?.pop();
-            let last = last.unwrap_or_default();
+            let last_id = self.value("SELECT max(local_id) FROM messages WHERE chat = ?", [&id])?;
             Ok(ChatRow {
+                timestamp_ms: self.last_message(&id)?.unwrap_or_default().timestamp_ms,
+                local_id_max: last_id.unwrap_or(0),
                 id,
-                timestamp_ms: last.timestamp_ms,
-                sort_key_max: last.sort_key,
                 ..ChatRow::default()
             })
         })
     }
 
     pub(crate) fn put_chat(&self, chat: &ChatRow) -> Result<()> {
-        const SQL: &str = "INSERT INTO chats VALUES (?1, ?2, ?3)
-            ON CONFLICT DO UPDATE SET needs_read_mark = ?2, data = ?3 WHERE data != ?3";
-        let needs_read_mark = chat.read_position.is_some()
-            && !chat.is_read_confirmed
-            && chat.is_message_request != Some(true);
-        self.execute(
-            SQL,
-            (&chat.id, needs_read_mark, serde_json::to_string(chat)?),
-        )?;
-        // Otherwise, an app that marks a chat as read on every change would loop forever.
-        if self.sql.changes() > 0 {
+        const SQL: &str = "INSERT INTO chats VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT DO UPDATE
+            SET (needs_read_mark, sort_key, is_archived, is_muted, data) = (?2, ?3, ?4, ?5, ?6)
+            WHERE data != ?6 OR sort_key IS NOT ?3";
+        let is_listed = self.is_listed(chat)?;
+        let columns = (
+            &chat.id,
+            chat.read_position.is_some() && !chat.is_read_confirmed,
+            is_listed.then(|| chat.sort_key()),
+            chat.state.is_archived(),
+            chat.state.is_muted(),
+            serde_json::to_string(chat)?,
+        );
+        // Otherwise, an app that saves its draft on every change would loop forever.
+        if self.write(SQL, columns)? {
             self.mark_changed(&chat.id);
+            if is_listed {
+                self.fetch_if_unknown(&chat.id)?;
+            }
         }
         Ok(())
     }
@@ -259,34 +247,35 @@ impl Transaction<'_> {
         // The server learns from a read mark that a group was accepted.
         if is_group(&chat.id) {
             chat.read_position.get_or_insert_default();
-            chat.is_read_confirmed = false;
         }
+        // The earlier marks were private.
+        chat.is_read_confirmed = false;
         self.download_withheld(chat)
     }
 
-    pub(crate) fn pending_read_marks(&self) -> Result<Vec<ChatRow>> {
-        self.documents("SELECT data FROM chats WHERE needs_read_mark", [])
-    }
-
-    pub(crate) fn chats(&self) -> Result<Vec<Chat>> {
-        let mut chats = Vec::new();
-        for row in self.chat_rows()? {
-            if row.is_listed == Some(true)
-                || !row.draft.is_empty()
-                || !self.is_chat_empty(&row.id)?
-            {
-                chats.push(self.chat_view(row)?);
-            }
-        }
-        chats.sort_by_key(|chat| Reverse((chat.is_pinned, chat.timestamp_ms)));
-        Ok(chats)
+    /// Returns a page of the chat list.
+    pub(crate) fn chats(
+        &self,
+        limit: u32,
+        after: &str,
+        is_archived: Option<bool>,
+    ) -> Result<Vec<Chat>> {
+        let filter = is_archived.map_or(String::new(), |it| format!("AND is_archived = {it}"));
+        let clause = format!("WHERE sort_key > ? {filter} ORDER BY sort_key LIMIT ?");
+        let rows = self.select_chats(&clause, (after, limit))?;
+        rows.into_iter().map(|row| self.chat_view(row)).collect()
     }
 
     pub(crate) fn chat_view(&self, row: ChatRow) -> Result<Chat> {
         Ok(Chat {
+            sort_key: row.sort_key(),
+            is_listed: self.is_listed(&row)?,
             profile: self.profile_view(self.profile(&row.id)?)?,
+            unread: self.unread_count(&row.id)?,
+            only_admins_post: self.only_admins_post(&row.id)?,
+            excluded_members: row.excluded_members(),
             last_message: self
-                .with_quotes(self.messages_before(&row.id, i64::MAX, 1)?)?
+                .with_quotes(Vec::from_iter(self.last_message(&row.id)?))?
                 .pop()
                 .map(|message| Message {
                     text: preview(&message.text),
@@ -294,7 +283,6 @@ impl Transaction<'_> {
                 }),
             id: row.id,
             timestamp_ms: row.timestamp_ms,
-            unread: row.unread,
             draft: row.draft,
             is_pinned: row.state.is_pinned(),
             is_muted: row.state.is_muted(),
@@ -302,18 +290,25 @@ impl Transaction<'_> {
             is_message_request: row.is_message_request == Some(true),
             added_by: row.added_by,
             has_left: row.has_left == Some(true),
-            only_admins_post: row.only_admins_post,
+            has_sent_message: row.has_sent_message,
         })
     }
 
     /// Whether the user has deleted a chat, and nothing has happened in it since.
     pub(crate) fn is_chat_deleted(&self, chat: &ChatRow) -> Result<bool> {
-        Ok(chat.is_listed == Some(false) && self.is_chat_empty(&chat.id)?)
+        Ok(chat.state.is_deleted() && self.is_chat_empty(&chat.id)?)
     }
 
-    pub(crate) fn is_chat_empty(&self, id: &str) -> Result<bool> {
-        Ok(self
-            .value::<i64>("SELECT 1 FROM messages WHERE chat = ?", [id])?
-            .is_none())
+    pub(super) fn is_chat_empty(&self, id: &str) -> Result<bool> {
+        Ok(!self.exists("SELECT 1 FROM messages WHERE chat = ?", [id])?)
+    }
+
+    fn is_listed(&self, chat: &ChatRow) -> Result<bool> {
+        let is_listed_while_empty = match chat.state.deleted {
+            // A chat that was only cleared stays.
+            Some(deleted) => !deleted.is_set,
+            None => is_group(&chat.id) && chat.has_left == Some(false),
+        };
+        Ok(is_listed_while_empty || !chat.draft.is_empty() || !self.is_chat_empty(&chat.id)?)
     }
 }

@@ -1,17 +1,20 @@
 //! The device's account, secrets and position in its queue.
 
+use ring::digest;
 use roost_client::Credentials;
 use serde::{Deserialize, Serialize};
 
-use super::Transaction;
+use super::{Store, Transaction};
 use crate::crypto::Key;
 use crate::text::is_address;
-use crate::{Account, AccountChange, Content, Cursor, Error, Result};
+use crate::{Account, AccountChange, Content, Cursor, Error, Result, base64_bytes};
 
 /// Minimum size of a jump: the range of seqs that the server skips after a recovery or restore.
 pub(super) const JUMP_SEQS_MIN: u64 = 1 << 31;
 /// Maximum number of jumps that a device remembers.
 const JUMPS_MAX: usize = 16;
+/// Maximum number of unconfirmed sign-outs. The oldest are dropped.
+const SIGN_OUTS_MAX: usize = 8;
 
 /// One sign-in of a device. All fields are empty while it is signed out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,6 +58,44 @@ pub(crate) struct Secrets {
     pending_key: Option<Key>,
     /// The secret in the last QR code, and the time at which it expires.
     pub(crate) link_secret: Option<(Key, i64)>,
+    /// The earlier sign-ins that the server may still consider active, oldest first.
+    pub(crate) sign_outs: Vec<SignOut>,
+}
+
+/// What the server needs to remove a device that has deleted its key.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SignOut {
+    pub(crate) user: String,
+    pub(crate) device: u32,
+    #[serde(with = "base64_bytes")]
+    pub(crate) key_hash: Vec<u8>,
+}
+
+impl SignOut {
+    fn of(credentials: &Credentials) -> Self {
+        Self {
+            user: credentials.user.clone(),
+            device: credentials.device,
+            key_hash: Vec::from(digest::digest(&digest::SHA256, &credentials.key).as_ref()),
+        }
+    }
+}
+
+impl Store {
+    /// Deletes all data except the unconfirmed sign-outs. Unless the server is known to have
+    /// removed this device, it becomes one of them.
+    pub(crate) fn wipe(&mut self, is_removed: bool) -> Result<()> {
+        let secrets = self.transact(0, |tx| tx.secrets())?.0;
+        let mut sign_outs = secrets.sign_outs;
+        let unconfirmed = secrets.credentials.filter(|_| !is_removed);
+        sign_outs.extend(unconfirmed.as_ref().map(SignOut::of));
+        sign_outs.drain(..sign_outs.len().saturating_sub(SIGN_OUTS_MAX));
+        self.reset()?;
+        if !sign_outs.is_empty() {
+            self.transact(0, |tx| tx.update_secrets(|it| it.sign_outs = sign_outs))?;
+        }
+        Ok(())
+    }
 }
 
 impl DeviceState {
@@ -116,6 +157,14 @@ impl Transaction<'_> {
         Ok(Some(account).filter(|account| !account.user.is_empty()))
     }
 
+    /// Fails unless the device is signed in and has not been removed.
+    pub(crate) fn check_is_active(&self) -> Result<()> {
+        if self.account()?.ok_or(Error::NotSignedIn)?.is_removed {
+            return Err(Error::DeviceRemoved);
+        }
+        Ok(())
+    }
+
     pub(crate) fn credentials(&self) -> Result<Credentials> {
         self.secrets()?.credentials.ok_or(Error::NotSignedIn)
     }
@@ -142,11 +191,7 @@ impl Transaction<'_> {
             self.abandon_in_flight()?;
             let change = AccountChange::SignedInAgain;
             let device = String::new();
-            self.add_system_notice(
-                Content::AccountChanged { change, device },
-                self.now_ms,
-                true,
-            )?;
+            self.add_local_notice(Content::AccountChanged { change, device })?;
         }
         let Credentials {
             user,
@@ -170,9 +215,13 @@ impl Transaction<'_> {
                 ..DeviceState::default()
             };
         })?;
+        self.fetch_if_unknown(&credentials.user)?;
         self.update_secrets(|secrets| {
+            let mut sign_outs = std::mem::take(&mut secrets.sign_outs);
+            sign_outs.retain(|it| *it != SignOut::of(&credentials));
             *secrets = Secrets {
                 credentials: Some(credentials),
+                sign_outs,
                 ..Secrets::default()
             }
         })?;

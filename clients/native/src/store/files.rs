@@ -10,8 +10,8 @@ use ring::digest;
 use roost_api::v1::Code;
 use serde::{Deserialize, Serialize};
 
-use super::Transaction;
 use super::chats::ChatRow;
+use super::{Transaction, order};
 use crate::{DeliveryStatus, Error, Message, Result, SYSTEM_CHAT};
 
 /// Maximum size of a stored chunk, and of the data in one HTTP request.
@@ -24,14 +24,14 @@ const UNREAD_BYTES_MAX: i64 = 64 << 20;
 /// Number of recent messages whose files are downloaded when a message request is accepted.
 const WITHHELD_SCAN_MAX: u32 = 50;
 
-/// The chat and sort key of a transfer's message.
+/// The chat and local id of a transfer's message.
 pub(crate) type TransferKey = (String, i64);
 
 /// A pending operation on a message's file.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Transfer {
     pub(crate) chat: String,
-    pub(crate) sort_key: i64,
+    pub(crate) local_id: i64,
     pub(crate) kind: TransferKind,
     pub(crate) owner: String,
     /// The file's id on the server. Empty until an upload has started.
@@ -66,8 +66,10 @@ impl Transaction<'_> {
             return Err(Error::invalid("the file is empty"));
         }
         let digest = self.file_digest(message)?;
+        let head = self.image_head(message)?;
         if let Some(file) = message.file_mut() {
             (file.size_bytes, file.digest, file.is_downloaded) = (size, digest, true);
+            file.verify_type(&head);
         }
         self.put_message(message)?;
         self.enqueue_upload(message)
@@ -87,7 +89,7 @@ impl Transaction<'_> {
         for chunk in new_bytes.unwrap_or_default().chunks(CHUNK_BYTES) {
             self.execute(
                 "INSERT INTO file_chunks VALUES (?, ?, ?, ?)",
-                (&message.chat, message.sort_key, size, chunk),
+                (&message.chat, message.local_id, size, chunk),
             )?;
             size += chunk.len() as i64;
         }
@@ -96,18 +98,18 @@ impl Transaction<'_> {
 
     pub(crate) fn stored_size(&self, message: &Message) -> Result<i64> {
         const SQL: &str = "SELECT start + length(bytes) FROM file_chunks
-            WHERE chat = ? AND sort_key = ? ORDER BY start DESC LIMIT 1";
+            WHERE chat = ? AND local_id = ? ORDER BY start DESC LIMIT 1";
         Ok(self
-            .value(SQL, (&message.chat, message.sort_key))?
+            .value(SQL, (&message.chat, message.local_id))?
             .unwrap_or(0))
     }
 
     /// Returns the bytes from `offset` to the end of their chunk. Empty at the end of the file.
     pub(crate) fn read_chunk(&self, message: &Message, offset: i64) -> Result<Vec<u8>> {
         const SQL: &str = "SELECT substr(bytes, ?3 - start + 1) FROM file_chunks
-            WHERE chat = ?1 AND sort_key = ?2 AND start <= ?3 ORDER BY start DESC LIMIT 1";
+            WHERE chat = ?1 AND local_id = ?2 AND start <= ?3 ORDER BY start DESC LIMIT 1";
         Ok(self
-            .value(SQL, (&message.chat, message.sort_key, offset))?
+            .value(SQL, (&message.chat, message.local_id, offset))?
             .unwrap_or_default())
     }
 
@@ -138,12 +140,7 @@ impl Transaction<'_> {
     pub(crate) fn complete_file(&self, mut message: Message) -> Result<bool> {
         let digest = self.file_digest(&message)?;
         let size = self.stored_size(&message)?;
-        let mut head = Vec::new();
-        if message.file().is_some_and(|file| file.is_image()) {
-            self.read_file(&message, 0, AUTO_DOWNLOAD_BYTES_MAX, |chunk| {
-                head.extend(chunk)
-            })?;
-        }
+        let head = self.image_head(&message)?;
         let file = message.file_mut().filter(|file| {
             size == file.size_bytes && (file.digest.is_empty() || file.digest == digest)
         });
@@ -151,11 +148,9 @@ impl Transaction<'_> {
             return self.delete_chunks(&message).map(|()| false);
         };
         (file.is_downloaded, file.is_expired, file.digest) = (true, false, digest);
-        if file.is_image() {
-            file.verify_image(&head);
-        }
+        file.verify_type(&head);
         if self
-            .transfer(&message.chat, message.sort_key)?
+            .transfer(&message.chat, message.local_id)?
             .is_some_and(|transfer| transfer.kind == TransferKind::Download)
         {
             self.enqueue_transfer(&message, TransferKind::Release)?;
@@ -165,26 +160,26 @@ impl Transaction<'_> {
 
     /// Returns the transfers that can run now. Each chat uploads its files in order.
     pub(crate) fn ready_transfers(&self, limit: u32) -> Result<Vec<Transfer>> {
-        const SQL: &str = "SELECT data FROM transfers AS this WHERE NOT is_upload OR sort_key =
-              (SELECT min(sort_key) FROM transfers WHERE chat = this.chat AND is_upload)
+        const SQL: &str = "SELECT data FROM transfers AS this WHERE NOT is_upload OR local_id =
+              (SELECT min(local_id) FROM transfers WHERE chat = this.chat AND is_upload)
             ORDER BY is_upload DESC, rowid DESC LIMIT ?";
         self.documents(SQL, [limit])
     }
 
     pub(crate) fn downloads(&self) -> Result<Vec<TransferKey>> {
-        const SQL: &str = "SELECT chat, sort_key FROM transfers WHERE data ->> 'kind' = 'Download'";
+        const SQL: &str = "SELECT chat, local_id FROM transfers WHERE data ->> 'kind' = 'Download'";
         self.rows(SQL, [])
     }
 
-    pub(crate) fn transfer(&self, chat: &str, sort_key: i64) -> Result<Option<Transfer>> {
-        const SQL: &str = "SELECT data FROM transfers WHERE chat = ? AND sort_key = ?";
-        Ok(self.documents(SQL, (chat, sort_key))?.pop())
+    pub(crate) fn transfer(&self, chat: &str, local_id: i64) -> Result<Option<Transfer>> {
+        const SQL: &str = "SELECT data FROM transfers WHERE chat = ? AND local_id = ?";
+        Ok(self.documents(SQL, (chat, local_id))?.pop())
     }
 
     pub(crate) fn put_transfer(&self, transfer: &Transfer) -> Result<()> {
         let Transfer {
             chat,
-            sort_key,
+            local_id,
             kind,
             ..
         } = transfer;
@@ -192,7 +187,7 @@ impl Transaction<'_> {
             "REPLACE INTO transfers VALUES (?, ?, ?, ?)",
             (
                 chat,
-                sort_key,
+                local_id,
                 *kind == TransferKind::Upload,
                 serde_json::to_string(transfer)?,
             ),
@@ -201,8 +196,8 @@ impl Transaction<'_> {
 
     pub(crate) fn delete_transfer(&self, transfer: &Transfer) -> Result<()> {
         self.execute(
-            "DELETE FROM transfers WHERE chat = ? AND sort_key = ?",
-            (&transfer.chat, transfer.sort_key),
+            "DELETE FROM transfers WHERE chat = ? AND local_id = ?",
+            (&transfer.chat, transfer.local_id),
         )
     }
 
@@ -216,9 +211,9 @@ impl Transaction<'_> {
 
     /// Stops a message's download, if it has one. The server keeps the file for this device.
     pub(crate) fn cancel_download(&self, message: &Message) -> Result<()> {
-        match self.transfer(&message.chat, message.sort_key)? {
+        match self.transfer(&message.chat, message.local_id)? {
             Some(transfer) if transfer.kind == TransferKind::Download => {
-                self.mark_changed(&message.chat);
+                self.mark_message_changed(&message.chat, message.local_id);
                 self.delete_transfer(&transfer)?;
                 self.delete_chunks(message)
             }
@@ -228,12 +223,12 @@ impl Transaction<'_> {
 
     /// Deletes the content of a message's file, unless it may still have to be uploaded. Returns
     /// whether no content is left.
-    pub(crate) fn evict_file(&self, chat: &str, sort_key: i64) -> Result<bool> {
+    pub(crate) fn evict_file(&self, chat: &str, local_id: i64) -> Result<bool> {
         use DeliveryStatus::{Expired, Queued, Rejected, Unknown};
-        let Some(mut message) = self.message(chat, sort_key)? else {
+        let Some(mut message) = self.message(chat, local_id)? else {
             return Ok(true);
         };
-        let transfer = self.transfer(chat, sort_key)?;
+        let transfer = self.transfer(chat, local_id)?;
         // A pending deletion may be undone, which brings the file back.
         if matches!(message.status, Some(Queued | Rejected | Unknown | Expired))
             || transfer.is_some_and(|transfer| transfer.kind == TransferKind::Upload)
@@ -255,21 +250,21 @@ impl Transaction<'_> {
         Ok(self.rows::<(String, i64)>(SQL, [])?.into_iter().collect())
     }
 
-    /// Returns the sort keys of a chat's messages that have stored content.
+    /// Returns the local ids of a chat's messages that have stored content.
     pub(crate) fn stored_files(&self, chat: &str) -> Result<Vec<i64>> {
-        const SQL: &str = "SELECT DISTINCT sort_key FROM file_chunks WHERE chat = ?";
+        const SQL: &str = "SELECT DISTINCT local_id FROM file_chunks WHERE chat = ?";
         let rows = self.rows::<(i64,)>(SQL, [chat])?;
-        Ok(rows.into_iter().map(|(sort_key,)| sort_key).collect())
+        Ok(rows.into_iter().map(|(local_id,)| local_id).collect())
     }
 
     /// Queues the deletion of an upload that no message refers to.
     pub(crate) fn cancel_upload(&self, id: String) -> Result<()> {
         // The system chat has no files of its own, so its keys are free.
         let chat = SYSTEM_CHAT.to_owned();
-        let sort_key = rand::random();
+        let local_id = rand::random();
         self.put_transfer(&Transfer {
             chat,
-            sort_key,
+            local_id,
             kind: TransferKind::Cancel,
             owner: self.me.user.clone(),
             id,
@@ -286,7 +281,7 @@ impl Transaction<'_> {
         self.delete_transfer(transfer)?;
         match (
             transfer.kind,
-            self.outbox_row(&transfer.chat, transfer.sort_key)?,
+            self.outbox_row(&transfer.chat, transfer.local_id)?,
             message.file_mut(),
         ) {
             // A message that may have been accepted before a restore is sent even without its file.
@@ -309,7 +304,7 @@ impl Transaction<'_> {
 
     pub(super) fn first_upload(&self, chat: &str) -> Result<Option<i64>> {
         self.value(
-            "SELECT min(sort_key) FROM transfers WHERE chat = ? AND is_upload",
+            "SELECT min(local_id) FROM transfers WHERE chat = ? AND is_upload",
             [chat],
         )
     }
@@ -336,7 +331,7 @@ impl Transaction<'_> {
             unread_bytes: 0,
             ..chat.clone()
         };
-        for message in self.messages_before(&chat.id, i64::MAX, WITHHELD_SCAN_MAX)? {
+        for message in self.messages_before(&chat.id, order::END, WITHHELD_SCAN_MAX)? {
             let size = message.file().map_or(0, |file| file.size_bytes);
             chat.unread_bytes = chat.unread_bytes.saturating_add(size);
             self.maybe_download(&chat, &message)?;
@@ -360,7 +355,7 @@ impl Transaction<'_> {
         (file.id, file.is_expired) = (new.id.clone(), false);
         if file.is_downloaded {
             self.enqueue_transfer(message, TransferKind::Release)
-        } else if self.transfer(&chat.id, message.sort_key)?.is_some() {
+        } else if self.transfer(&chat.id, message.local_id)?.is_some() {
             self.enqueue_download(message)
         } else {
             self.maybe_download(chat, message)
@@ -368,8 +363,8 @@ impl Transaction<'_> {
     }
 
     pub(super) fn move_file(&self, old: &Message, new: &Message) -> Result<()> {
-        const SQL: &str = "UPDATE file_chunks SET sort_key = ? WHERE chat = ? AND sort_key = ?";
-        self.execute(SQL, (new.sort_key, &old.chat, old.sort_key))
+        const SQL: &str = "UPDATE file_chunks SET local_id = ? WHERE chat = ? AND local_id = ?";
+        self.execute(SQL, (new.local_id, &old.chat, old.local_id))
     }
 
     /// Deletes a message's file from this device, and lets the server delete it too.
@@ -387,7 +382,7 @@ impl Transaction<'_> {
 
     /// Stops the upload or download of a message's file, and keeps the stored content.
     pub(super) fn stop_transfer(&self, message: &Message) -> Result<()> {
-        let Some(transfer) = self.transfer(&message.chat, message.sort_key)? else {
+        let Some(transfer) = self.transfer(&message.chat, message.local_id)? else {
             return Ok(());
         };
         match transfer.kind {
@@ -411,7 +406,7 @@ impl Transaction<'_> {
         };
         self.put_transfer(&Transfer {
             chat: message.chat.clone(),
-            sort_key: message.sort_key,
+            local_id: message.local_id,
             kind,
             owner: message.author.clone(),
             id,
@@ -420,9 +415,22 @@ impl Transaction<'_> {
 
     fn delete_chunks(&self, message: &Message) -> Result<()> {
         self.execute(
-            "DELETE FROM file_chunks WHERE chat = ? AND sort_key = ?",
-            (&message.chat, message.sort_key),
+            "DELETE FROM file_chunks WHERE chat = ? AND local_id = ?",
+            (&message.chat, message.local_id),
         )
+    }
+
+    /// Returns enough of a file to check it as an image, or only its start if it is none.
+    fn image_head(&self, message: &Message) -> Result<Vec<u8>> {
+        const SIGNATURE_BYTES: i64 = 64;
+        let mut head = Vec::new();
+        self.read_file(message, 0, SIGNATURE_BYTES, |chunk| head.extend(chunk))?;
+        if imagesize::image_type(&head).is_ok() {
+            let offset = head.len() as i64;
+            let rest_bytes = AUTO_DOWNLOAD_BYTES_MAX - offset;
+            self.read_file(message, offset, rest_bytes, |chunk| head.extend(chunk))?;
+        }
+        Ok(head)
     }
 
     fn file_digest(&self, message: &Message) -> Result<Vec<u8>> {

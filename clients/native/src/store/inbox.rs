@@ -4,11 +4,11 @@ use roost_api::content::{Content, Target};
 use roost_api::v1::{Entries, Envelope, Kind, Status};
 
 use super::Transaction;
-use super::chats::ReadPosition;
 use super::device::JUMP_SEQS_MIN;
 use super::revisions::{MODERATOR, Revision};
+use super::unread::ReadPosition;
 use crate::text::{is_group, needs_consent};
-use crate::{Cursor, DeliveryStatus, Message, Quote, Result, Version, body, clamp};
+use crate::{Cursor, DeliveryStatus, Message, MessageKey, Quote, Result, Version, body, clamp};
 
 impl Transaction<'_> {
     /// Stores a frame's entries together with the new cursor. Returns the entries that are new to
@@ -66,7 +66,7 @@ impl Transaction<'_> {
             ..Message::default()
         };
         if envelope.kind() == Kind::Notice {
-            self.apply_notice(&envelope.body, message)?;
+            self.apply_notice(envelope, message)?;
             return self.observe_group(envelope);
         }
         let mut chats = [&envelope.group, &envelope.to, &envelope.from].into_iter();
@@ -107,7 +107,7 @@ impl Transaction<'_> {
             // Prefer the stored author, because the sender can name anyone.
             let quoted = self.find_referenced(chat, &author, message_ref)?;
             message.reply = Some(Quote {
-                sort_key: quoted.as_ref().map(|quoted| quoted.sort_key),
+                local_id: quoted.as_ref().map(|quoted| quoted.local_id),
                 author: quoted.map_or(author, |quoted| quoted.author),
                 message_ref: Some(message_ref),
                 ..Quote::default()
@@ -118,6 +118,7 @@ impl Transaction<'_> {
         message.is_own = message.author == self.me.user;
         message.sent_at_ms = Some(clamp(envelope.sent_at_ms));
         message.message_ref = Some(message_ref);
+        message.set_order(message_ref, envelope.order);
         self.store_once(envelope, message)
     }
 
@@ -135,41 +136,41 @@ impl Transaction<'_> {
                 .replace(incarnation)
                 .is_some_and(|old| old != incarnation)
             {
-                chat.recreated_at = chat.sort_key_max;
+                chat.recreated_at = chat.local_id_max;
             }
         })
     }
 
     fn store_once(&self, envelope: &Envelope, message: Message) -> Result<()> {
-        const FIND: &str = "SELECT sort_key FROM dedup
+        const FIND: &str = "SELECT local_id FROM dedup
             WHERE sent_at_ms = ? AND chat = ? AND author = ? AND device IN (0, ?) AND id = ?";
         let Envelope {
             from, device, id, ..
         } = envelope;
         let sent_at_ms = clamp(envelope.sent_at_ms);
         let chat = message.chat.clone();
-        if let Some(sort_key) = self.value(FIND, (sent_at_ms, &chat, from, device, id))? {
-            return self.handle_resent(sort_key, &message);
+        if let Some(local_id) = self.value(FIND, (sent_at_ms, &chat, from, device, id))? {
+            return self.handle_resent(local_id, &message);
         }
         // An archive can overtake a message, and the server's history includes what was sent from
         // this store before it signed in again.
-        let sort_key = match self.find_copy(&message)? {
-            Some(stored) if stored.is_imported || message.is_own => stored.sort_key,
+        let local_id = match self.find_copy(&message)? {
+            Some(stored) if stored.is_imported || message.is_own => stored.local_id,
             Some(_) | None => self.store_new(message)?,
         };
         self.execute(
             "INSERT INTO dedup VALUES (?, ?, ?, ?, ?, ?)",
-            (sent_at_ms, chat, from, device, id, sort_key),
+            (sent_at_ms, chat, from, device, id, local_id),
         )
     }
 
     fn store_new(&self, mut message: Message) -> Result<i64> {
         let mut chat = self.chat_row(&message.chat)?;
         if chat.has_cleared(&message) {
-            message.sort_key = chat.next_sort_key(self.now_ms);
+            message.local_id = chat.next_local_id(self.now_ms);
             self.put_chat(&chat)?;
             // The server keeps a file until every device has declined or downloaded it.
-            return self.delete_file(&message).map(|()| message.sort_key);
+            return self.delete_file(&message).map(|()| message.local_id);
         }
         if message.is_own {
             self.resolve_status(&mut message, Status::Accepted)?;
@@ -178,7 +179,7 @@ impl Transaction<'_> {
             // The device that wrote the message reports how far the user had read.
             // History has no such reports.
             if message.is_imported {
-                chat.unread = 0;
+                self.clear_unread(&chat.id, None)?;
             }
             chat.has_sent_message = true;
         } else {
@@ -188,40 +189,52 @@ impl Transaction<'_> {
             }
             chat.require_consent();
             self.expire_author_profile(&message.author)?;
-            let earlier_bytes = if chat.unread > 0 {
+            let earlier_bytes = if self.has_unread(&chat.id)? {
                 chat.unread_bytes
             } else {
                 0
             };
             chat.unread_bytes =
                 earlier_bytes.saturating_add(message.file().map_or(0, |file| file.size_bytes));
-            chat.unread = chat.unread.saturating_add(1);
+            message.is_unread = true;
             chat.last_incoming = ReadPosition::of(&message);
         }
         self.append(&mut chat, &mut message)?;
+        // Unmuting must not alert the user of what has arrived in the meantime.
+        if chat.state.is_muted() {
+            chat.notified_id = message.local_id;
+            self.put_chat(&chat)?;
+        }
+        if !message.is_own && !message.is_imported {
+            self.received.borrow_mut().push(MessageKey {
+                chat: chat.id.clone(),
+                local_id: message.local_id,
+            });
+        }
         self.maybe_download(&chat, &message)?;
         self.index_message(&message, false)?;
-        Ok(message.sort_key)
+        Ok(message.local_id)
     }
 
-    /// Gives a message the new ref with which its author has resent it after a restore. The old ref
-    /// stays in the index, so that existing references still resolve.
-    fn handle_resent(&self, sort_key: i64, resent: &Message) -> Result<()> {
+    /// Gives a message the new ref and order with which its author has resent it after a restore.
+    /// The old ref stays in the index, so that existing references still resolve.
+    fn handle_resent(&self, local_id: i64, resent: &Message) -> Result<()> {
         let mut chat = self.chat_row(&resent.chat)?;
         if !resent.is_own && chat.last_incoming.is_some() {
-            let was_read = chat.unread == 0 && chat.read_position == chat.last_incoming;
+            let was_read = !self.has_unread(&chat.id)? && chat.read_position == chat.last_incoming;
             chat.last_incoming = ReadPosition::of(resent);
             if was_read {
-                (chat.read_position, chat.is_read_confirmed) = (chat.last_incoming, false);
+                chat.advance_read_position();
             }
             self.put_chat(&chat)?;
         }
         // A message that was deleted locally stays deleted.
-        let Some(mut message) = self.message(&chat.id, sort_key)? else {
+        let Some(mut message) = self.message(&chat.id, local_id)? else {
             return Ok(());
         };
         let old_ref = std::mem::replace(&mut message.message_ref, resent.message_ref);
         message.queue_position = resent.queue_position;
+        message.sort_key.clone_from(&resent.sort_key);
         if message.is_own && old_ref != message.message_ref {
             message
                 .status

@@ -2,44 +2,66 @@
 
 use rusqlite::Params;
 
-use super::Transaction;
 use super::chats::ChatRow;
+use super::{Transaction, decode, order};
 use crate::text::{fold, preview};
 use crate::{Content, DeliveryStatus, Error, Message, Result};
 
 impl Transaction<'_> {
-    /// Runs a query for `data, chat, sort_key, timestamp_ms`. A row that cannot be decoded becomes
-    /// an unsupported message, which the user can see and delete.
-    pub(super) fn decode_messages(&self, sql: &str, params: impl Params) -> Result<Vec<Message>> {
-        self.documents_or(sql, params, |row| {
+    /// Runs a query on the messages. A row that cannot be decoded becomes an unsupported message,
+    /// which the user can see and delete.
+    pub(super) fn select_messages(
+        &self,
+        clause: &str,
+        params: impl Params,
+    ) -> Result<Vec<Message>> {
+        let sql = format!(
+            "SELECT data, chat, local_id, sort_key, is_unread, timestamp_ms FROM messages {clause}"
+        );
+        self.map_rows(&sql, params, |row| {
             Ok(Message {
                 chat: row.get(1)?,
-                sort_key: row.get(2)?,
-                timestamp_ms: row.get(3)?,
-                content: Content::Unsupported,
-                ..Message::default()
+                local_id: row.get(2)?,
+                sort_key: row.get(3)?,
+                is_unread: row.get(4)?,
+                timestamp_ms: row.get(5)?,
+                ..decode(row).unwrap_or_else(|| Message {
+                    content: Content::Unsupported,
+                    ..Message::default()
+                })
             })
         })
     }
 
-    pub(crate) fn message(&self, chat: &str, sort_key: i64) -> Result<Option<Message>> {
-        const SQL: &str = "SELECT data, chat, sort_key, timestamp_ms FROM messages
-            WHERE chat = ? AND sort_key = ?";
-        Ok(self.decode_messages(SQL, (chat, sort_key))?.pop())
+    pub(crate) fn message(&self, chat: &str, local_id: i64) -> Result<Option<Message>> {
+        const CLAUSE: &str = "WHERE chat = ? AND local_id = ?";
+        Ok(self.select_messages(CLAUSE, (chat, local_id))?.pop())
+    }
+
+    /// Returns a message with its quote.
+    pub(crate) fn message_view(&self, chat: &str, local_id: i64) -> Result<Option<Message>> {
+        let message = self.message(chat, local_id)?;
+        Ok(self.with_quotes(Vec::from_iter(message))?.pop())
+    }
+
+    pub(crate) fn last_message(&self, chat: &str) -> Result<Option<Message>> {
+        Ok(self.messages_before(chat, order::END, 1)?.pop())
     }
 
     /// Returns the current state of a message that the app has passed in.
     pub(crate) fn reload(&self, message: &Message) -> Result<Message> {
-        let stored = self.message(&message.chat, message.sort_key)?;
+        let stored = self.message(&message.chat, message.local_id)?;
         stored.ok_or_else(|| Error::invalid("the message is not on this device"))
     }
 
     pub(crate) fn put_message(&self, message: &Message) -> Result<()> {
-        const SQL: &str = "INSERT INTO messages VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT
-            DO UPDATE SET timestamp_ms = ?3, awaits_receipt = ?4, folded_text = ?5, data = ?6";
+        const SQL: &str = "INSERT INTO messages VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)
+            ON CONFLICT DO UPDATE
+            SET (sort_key, is_unread, timestamp_ms, awaits_receipt, folded_text, data)
+              = (?3, ?4, ?5, ?6, ?7, ?8)";
         let Message {
             chat,
-            sort_key,
+            local_id,
             timestamp_ms,
             status,
             text,
@@ -51,12 +73,14 @@ impl Transaction<'_> {
         );
         let file = message.file().filter(|file| !file.is_voice());
         let text = file.map_or_else(|| fold(text), |file| fold(&format!("{text} {}", file.name)));
-        self.mark_changed(chat);
+        self.mark_message_changed(chat, *local_id);
         self.execute(
             SQL,
             (
                 chat,
-                sort_key,
+                local_id,
+                self.sort_key(message)?,
+                message.is_unread,
                 timestamp_ms,
                 awaits_receipt,
                 text,
@@ -65,11 +89,12 @@ impl Transaction<'_> {
         )
     }
 
-    /// Stores a message as the newest in its chat, and stores the chat.
+    /// Stores a new message and its chat.
     pub(super) fn append(&self, chat: &mut ChatRow, message: &mut Message) -> Result<()> {
-        message.sort_key = chat.next_sort_key(self.now_ms);
+        message.local_id = chat.next_local_id(self.now_ms);
         // The sender controls the timestamp and must not be able to move the chat down the list.
         chat.timestamp_ms = chat.timestamp_ms.max(message.timestamp_ms);
+        message.sort_key = self.sort_key(message)?;
         self.put_message(message)?;
         self.put_chat(chat)
     }
@@ -78,19 +103,22 @@ impl Transaction<'_> {
     pub(crate) fn messages_before(
         &self,
         chat: &str,
-        before: i64,
+        before: &str,
         limit: u32,
     ) -> Result<Vec<Message>> {
-        const SQL: &str = "SELECT data, chat, sort_key, timestamp_ms FROM messages
-            WHERE chat = ? AND sort_key < ? ORDER BY sort_key DESC LIMIT ?";
-        self.decode_messages(SQL, (chat, before, limit))
+        const CLAUSE: &str = "WHERE chat = ? AND sort_key < ? ORDER BY sort_key DESC LIMIT ?";
+        self.select_messages(CLAUSE, (chat, before, limit))
     }
 
     /// Returns the messages from a sort key on, oldest first.
-    pub(crate) fn messages_from(&self, chat: &str, first: i64, limit: u32) -> Result<Vec<Message>> {
-        const SQL: &str = "SELECT data, chat, sort_key, timestamp_ms FROM messages
-            WHERE chat = ? AND sort_key >= ? ORDER BY sort_key LIMIT ?";
-        self.decode_messages(SQL, (chat, first, limit))
+    pub(crate) fn messages_from(
+        &self,
+        chat: &str,
+        first: &str,
+        limit: u32,
+    ) -> Result<Vec<Message>> {
+        const CLAUSE: &str = "WHERE chat = ? AND sort_key >= ? ORDER BY sort_key LIMIT ?";
+        self.select_messages(CLAUSE, (chat, first, limit))
     }
 
     /// Returns the newest messages that contain every word of `query`.
@@ -100,8 +128,7 @@ impl Transaction<'_> {
         limit: u32,
         chat: Option<&str>,
     ) -> Result<Vec<Message>> {
-        const SQL: &str =
-            "SELECT data, chat, sort_key, timestamp_ms FROM messages INDEXED BY search
+        const CLAUSE: &str = "INDEXED BY search
             WHERE (?1 IS NULL OR chat = ?1) AND instr(folded_text, ?2)
               AND NOT EXISTS (SELECT 1 FROM json_each(?3) WHERE instr(folded_text, value) = 0)
             ORDER BY timestamp_ms DESC, sort_key DESC LIMIT ?4";
@@ -110,7 +137,10 @@ impl Transaction<'_> {
         let Some(longest) = words.iter().max_by_key(|word| word.len()) else {
             return Ok(Vec::new());
         };
-        self.decode_messages(SQL, (chat, longest, serde_json::to_string(&words)?, limit))
+        self.select_messages(
+            CLAUSE,
+            (chat, longest, serde_json::to_string(&words)?, limit),
+        )
     }
 
     /// Fills in the quotes, whose content is not stored with the replies.
@@ -123,16 +153,16 @@ impl Transaction<'_> {
         } in &mut messages
         {
             let Some(quote) = reply else { continue };
-            let quoted = match (quote.sort_key, quote.message_ref) {
+            let quoted = match (quote.local_id, quote.message_ref) {
                 (Some(key), _) => self.message(chat, key)?,
                 (None, Some(position)) => self.find_referenced(chat, &quote.author, position)?,
                 (None, None) => None,
             };
-            quote.is_deleted = quote.sort_key.is_some();
+            quote.is_deleted = quote.local_id.is_some() && quoted.is_none();
             // A sender must not be able to quote a message that had not been written yet.
             if let Some(quoted) = quoted.filter(|quoted| quoted.sort_key < *sort_key) {
                 (quote.is_deleted, quote.file) = (quoted.is_deleted(), quoted.file().cloned());
-                (quote.sort_key, quote.message_ref) = (Some(quoted.sort_key), quoted.message_ref);
+                (quote.local_id, quote.message_ref) = (Some(quoted.local_id), quoted.message_ref);
                 (quote.author, quote.text) = (quoted.author, preview(&quoted.text));
             }
         }
@@ -141,14 +171,19 @@ impl Transaction<'_> {
 
     /// Deletes a message on this device only. A queued message is withdrawn.
     pub(crate) fn delete_locally(&self, message: &Message) -> Result<()> {
-        let Message { chat, sort_key, .. } = message;
+        let Message { chat, local_id, .. } = message;
         self.forget_originals(message)?;
         self.withdraw(message)?;
         self.unindex_message(message)?;
-        self.mark_changed(chat);
+        self.mark_message_changed(chat, *local_id);
         self.execute(
-            "DELETE FROM messages WHERE chat = ? AND sort_key = ?",
-            (chat, sort_key),
-        )
+            "DELETE FROM messages WHERE chat = ? AND local_id = ?",
+            (chat, local_id),
+        )?;
+        // An empty chat may leave the list.
+        if self.is_chat_empty(chat)? {
+            self.update_chat(chat, |_| {})?;
+        }
+        Ok(())
     }
 }

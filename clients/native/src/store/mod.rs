@@ -5,39 +5,44 @@
 mod chat_state;
 pub(crate) mod chats;
 pub(crate) mod device;
+mod failures;
+pub(crate) mod fetches;
 pub(crate) mod files;
+mod groups;
 mod inbox;
 mod messages;
 mod notices;
 mod notifications;
+pub(crate) mod order;
 pub(crate) mod outbox;
 mod pending_revisions;
 mod profiles;
 pub(crate) mod receipts;
+mod requests;
 mod restore;
 pub(crate) mod revisions;
+pub(crate) mod unread;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
+use roost_api::v1::Code;
 use rusqlite::config::DbConfig;
 use rusqlite::types::FromSql;
-use rusqlite::{Connection, OptionalExtension as _, Params, Row, TransactionBehavior};
+use rusqlite::{Connection, OptionalExtension as _, Params, Row, Statement, TransactionBehavior};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::crypto::Key;
-use crate::{DeliveryStatus, Error, Result};
+use crate::{DeliveryStatus, Error, Failure, Message, MessageKey, Result};
 use device::Identity;
+use fetches::Fetch;
 
 /// The steps from an empty file to the current format. A store's `user_version` is the number that
 /// it has taken. Never edit a released step. A new field in a JSON row needs only `serde(default)`.
-pub(crate) const MIGRATIONS: [&str; 2] = [
-    include_str!("migrations/1.sql"),
-    include_str!("migrations/2.sql"),
-];
+pub(crate) const MIGRATIONS: [&str; 1] = [include_str!("migrations/1.sql")];
 /// More than the number of distinct statements.
-const CACHED_STATEMENTS_MAX: usize = 128;
+const CACHED_STATEMENTS_MAX: usize = 192;
 
 /// Unlike WAL mode, a rollback journal holds no file lock between transactions. iOS terminates an
 /// app that is suspended with a lock in a shared container.
@@ -61,6 +66,8 @@ pub(crate) struct Transaction<'a> {
     /// The server's time if it is known, otherwise the device's.
     pub(crate) now_ms: i64,
     pub(crate) changes: RefCell<Changes>,
+    /// The new incoming messages.
+    received: RefCell<Vec<MessageKey>>,
 }
 
 /// The effects of a transaction. The functions that write rows record them.
@@ -68,10 +75,19 @@ pub(crate) struct Transaction<'a> {
 pub(crate) struct Changes {
     pub(crate) has_written: bool,
     pub(crate) chats: BTreeSet<String>,
+    pub(crate) messages: BTreeSet<MessageKey>,
+    pub(crate) profiles: BTreeSet<String>,
+    pub(crate) groups: BTreeSet<String>,
+    /// The new incoming messages, as they are at the end of the transaction.
+    pub(crate) received: Vec<Message>,
+    pub(crate) failures: Vec<Failure>,
     pub(crate) has_history_changed: bool,
     pub(crate) needs_reload: bool,
-    /// Profiles that were read, and should be fetched again.
-    pub(crate) stale_profiles: BTreeSet<String>,
+    /// What was read, and is missing or outdated.
+    pub(crate) wanted: BTreeSet<Fetch>,
+    /// Number of instructions that SQLite has executed.
+    #[cfg(test)]
+    pub(crate) steps: i32,
 }
 
 impl Store {
@@ -128,12 +144,17 @@ impl Store {
             now_ms,
             me: Identity::default(),
             changes: RefCell::default(),
+            received: RefCell::default(),
         };
-        tx.migrate()?;
+        tx.migrate(&MIGRATIONS)?;
         tx.me = tx.device()?.identity();
         let data_version = tx.value("PRAGMA data_version", [])?.unwrap_or_default();
         let value = work(&tx)?;
         let mut changes = tx.changes.take();
+        for key in tx.received.take() {
+            let message = tx.message_view(&key.chat, key.local_id)?;
+            changes.received.extend(message);
+        }
         changes.has_written = tx.sql.total_changes() != row_count;
         tx.sql.commit()?;
         changes.needs_reload |=
@@ -149,18 +170,24 @@ impl Transaction<'_> {
     }
 
     pub(crate) fn execute(&self, sql: &str, params: impl Params) -> Result<()> {
-        self.sql.prepare_cached(sql)?.execute(params)?;
-        Ok(())
+        self.write(sql, params).map(drop)
+    }
+
+    /// Like `execute`, and returns whether any row was written.
+    fn write(&self, sql: &str, params: impl Params) -> Result<bool> {
+        self.with_statement(sql, |statement| Ok(statement.execute(params)? > 0))
     }
 
     /// Returns the first column of the first row, unless it is null.
     pub(crate) fn value<T: FromSql>(&self, sql: &str, params: impl Params) -> Result<Option<T>> {
-        Ok(self
-            .sql
-            .prepare_cached(sql)?
-            .query_row(params, |row| row.get(0))
-            .optional()?
-            .flatten())
+        self.with_statement(sql, |statement| {
+            let value = statement.query_row(params, |row| row.get(0));
+            Ok(value.optional()?.flatten())
+        })
+    }
+
+    fn exists(&self, sql: &str, params: impl Params) -> Result<bool> {
+        self.with_statement(sql, |statement| Ok(statement.exists(params)?))
     }
 
     /// Returns all rows as tuples.
@@ -168,9 +195,7 @@ impl Transaction<'_> {
     where
         T: for<'r> TryFrom<&'r Row<'r>, Error = rusqlite::Error>,
     {
-        let mut statement = self.sql.prepare_cached(sql)?;
-        let rows = statement.query_map(params, |row| row.try_into())?;
-        Ok(rows.collect::<Result<_, _>>()?)
+        self.map_rows(sql, params, |row| Ok(row.try_into()?))
     }
 
     /// Decodes the JSON in the first column of each row. A row that cannot be decoded is left out,
@@ -191,12 +216,35 @@ impl Transaction<'_> {
         params: impl Params,
         substitute: impl Fn(&Row<'_>) -> Result<T>,
     ) -> Result<Vec<T>> {
+        self.map_rows(sql, params, |row| {
+            decode(row).map_or_else(|| substitute(row), Ok)
+        })
+    }
+
+    fn map_rows<T>(
+        &self,
+        sql: &str,
+        params: impl Params,
+        convert: impl Fn(&Row<'_>) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        self.with_statement(sql, |statement| {
+            statement.query_and_then(params, convert)?.collect()
+        })
+    }
+
+    fn with_statement<T>(
+        &self,
+        sql: &str,
+        run: impl FnOnce(&mut Statement<'_>) -> Result<T>,
+    ) -> Result<T> {
         let mut statement = self.sql.prepare_cached(sql)?;
-        let rows = statement.query_and_then(params, |row| {
-            let json = row.get_ref(0)?.as_bytes().unwrap_or_default();
-            serde_json::from_slice(json).or_else(|_| substitute(row))
-        })?;
-        rows.collect()
+        let value = run(&mut statement)?;
+        #[cfg(test)]
+        {
+            let steps = statement.reset_status(rusqlite::StatementStatus::VmStep);
+            self.changes.borrow_mut().steps += steps;
+        }
+        Ok(value)
     }
 
     pub(crate) fn seal(&self, value: &impl Serialize) -> Result<Vec<u8>> {
@@ -212,10 +260,17 @@ impl Transaction<'_> {
         self.changes.borrow_mut().chats.insert(chat.to_owned());
     }
 
+    fn mark_message_changed(&self, chat: &str, local_id: i64) {
+        self.mark_changed(chat);
+        let chat = chat.to_owned();
+        let key = MessageKey { chat, local_id };
+        self.changes.borrow_mut().messages.insert(key);
+    }
+
     /// Brings the store to the current format. Like the rest of the transaction, it is atomic.
-    fn migrate(&self) -> Result<()> {
+    pub(crate) fn migrate(&self, migrations: &[&str]) -> Result<()> {
         let version: u32 = self.value("PRAGMA user_version", [])?.unwrap_or(0);
-        let steps = match MIGRATIONS.get(version as usize..) {
+        let steps = match migrations.get(version as usize..) {
             Some([]) => return Ok(()),
             Some(steps) => steps,
             None => {
@@ -237,7 +292,7 @@ impl Transaction<'_> {
             .iter()
             .try_for_each(|sql| self.sql.execute_batch(sql))?;
         self.sql
-            .pragma_update(None, "user_version", MIGRATIONS.len() as u32)?;
+            .pragma_update(None, "user_version", migrations.len() as u32)?;
         self.execute(
             "INSERT INTO device SELECT '{}', ? WHERE NOT EXISTS (SELECT 1 FROM device)",
             [self.seal(&device::Secrets::default())?],
@@ -254,26 +309,26 @@ impl Transaction<'_> {
             ),
             ("transfers", is_json_of::<files::Transfer>),
         ] {
-            let sql = format!("SELECT chat, sort_key, CAST(data AS BLOB) FROM {table}");
-            for (chat, sort_key, data) in self.rows::<(String, i64, Vec<u8>)>(&sql, [])? {
+            let sql = format!("SELECT chat, local_id, CAST(data AS BLOB) FROM {table}");
+            for (chat, local_id, data) in self.rows::<(String, i64, Vec<u8>)>(&sql, [])? {
                 let row = serde_json::from_slice::<outbox::OutboxRow>(&data);
                 let has_no_text = row
                     .is_ok_and(|it| matches!(it.payload, outbox::Payload::Message))
-                    && (self.message(&chat, sort_key)?).is_some_and(|it| it.status.is_none());
+                    && (self.message(&chat, local_id)?).is_some_and(|it| it.status.is_none());
                 if is_valid(&data) && !has_no_text {
                     continue;
                 }
-                self.delete_outbox_row(&chat, sort_key)?;
+                self.delete_outbox_row(&chat, local_id)?;
                 self.execute(
-                    "DELETE FROM transfers WHERE chat = ? AND sort_key = ?",
-                    (&chat, sort_key),
+                    "DELETE FROM transfers WHERE chat = ? AND local_id = ?",
+                    (&chat, local_id),
                 )?;
-                if let Some(mut message) = self.message(&chat, sort_key)?
+                if let Some(mut message) = self.message(&chat, local_id)?
                     && message.status == Some(DeliveryStatus::Queued)
                 {
                     message.status = Some(DeliveryStatus::Unknown);
                     self.put_message(&message)?;
-                    self.release_waiting(&chat, sort_key, None)?;
+                    self.release_waiting(&chat, local_id, Err(Code::IdTooOld))?;
                 }
             }
         }
@@ -307,6 +362,11 @@ fn replace_malformed_json(connection: &Connection) -> Result<()> {
         tx.commit()?;
     }
     Ok(())
+}
+
+/// Decodes the JSON in a row's first column.
+fn decode<T: DeserializeOwned>(row: &Row<'_>) -> Option<T> {
+    serde_json::from_slice(row.get_ref(0).ok()?.as_bytes().ok()?).ok()
 }
 
 fn is_json_of<T: DeserializeOwned>(json: &[u8]) -> bool {

@@ -2,9 +2,10 @@
 
 use prost::Message as _;
 use roost_api::v1::notice::Notice;
-use roost_api::v1::{self, GroupNotice, ReadNotice, UndeliveredNotice};
+use roost_api::v1::{self, Envelope, GroupNotice, UndeliveredNotice};
 
 use super::Transaction;
+use super::unread::ReadPosition;
 use crate::{AccountChange, Content, Cursor, Message, Result, SYSTEM_CHAT, clamp};
 
 /// Maximum number of messages to scan for the one that an undelivered notice refers to. The notice
@@ -12,16 +13,19 @@ use crate::{AccountChange, Content, Cursor, Message, Result, SYSTEM_CHAT, clamp}
 const UNDELIVERED_SCAN_MAX: u32 = 2_000;
 
 impl Transaction<'_> {
-    /// Applies an encoded notice. `entry` has the id, time and position of its queue entry.
-    pub(super) fn apply_notice(&self, body: &[u8], entry: Message) -> Result<()> {
+    /// Applies a notice. `entry` has the id, time and position of its queue entry.
+    pub(super) fn apply_notice(&self, envelope: &Envelope, entry: Message) -> Result<()> {
         let Ok(v1::Notice {
             notice: Some(notice),
-        }) = v1::Notice::decode(body)
+        }) = v1::Notice::decode(&envelope.body[..])
         else {
             return Ok(());
         };
         let (change, number, device) = match notice {
-            Notice::GroupChanged(notice) => return self.handle_group_change(notice, entry),
+            Notice::GroupChanged(notice) => {
+                let group_ref = envelope.message_ref.map(Cursor::from);
+                return self.handle_group_change(notice, group_ref.filter(|it| it.seq > 0), entry);
+            }
             Notice::Undelivered(notice) => return self.handle_undelivered(notice),
             Notice::Read(notice) => return self.handle_read_elsewhere(&notice),
             Notice::ChatsChanged(states) => return self.apply_states(&states.chats),
@@ -54,11 +58,11 @@ impl Transaction<'_> {
             }
             Notice::LockChanged(notice) => (AccountChange::LockRemoved, notice.device, notice.name),
         };
-        self.add_system_notice(
-            Content::AccountChanged { change, device },
-            entry.timestamp_ms,
-            number != self.me.device,
-        )
+        self.add_system_notice(Message {
+            content: Content::AccountChanged { change, device },
+            is_unread: number != self.me.device,
+            ..entry
+        })
     }
 
     /// Adds a gap notice. Consecutive gaps are merged until the user has seen the notice.
@@ -66,31 +70,27 @@ impl Transaction<'_> {
         // The gap may have held notices about contacts.
         self.update_device(|device| device.contacts_fetch = Some(rand::random()))?;
         let content = Content::Gap { is_rollback };
-        let last = self.messages_before(SYSTEM_CHAT, i64::MAX, 1)?.pop();
-        if self.chat_row(SYSTEM_CHAT)?.unread > 0
-            && last.is_some_and(|last| last.content == content)
-        {
+        let last = self.last_message(SYSTEM_CHAT)?;
+        if last.is_some_and(|last| last.is_unread && last.content == content) {
             return Ok(());
         }
-        self.add_system_notice(content, self.now_ms, true)
+        self.add_local_notice(content)
     }
 
-    pub(super) fn add_system_notice(
-        &self,
-        content: Content,
-        timestamp_ms: i64,
-        is_unread: bool,
-    ) -> Result<()> {
-        let mut chat = self.chat_row(SYSTEM_CHAT)?;
-        chat.unread += u32::from(is_unread);
-        let id = format!("notice-{}", chat.sort_key_max);
-        let mut message = Message {
-            chat: chat.id.clone(),
-            id,
-            timestamp_ms,
+    /// Adds an unread notice that concerns only this device.
+    pub(super) fn add_local_notice(&self, content: Content) -> Result<()> {
+        self.add_system_notice(Message {
+            timestamp_ms: self.now_ms,
             content,
+            is_unread: true,
             ..Message::default()
-        };
+        })
+    }
+
+    fn add_system_notice(&self, mut message: Message) -> Result<()> {
+        let mut chat = self.chat_row(SYSTEM_CHAT)?;
+        (message.chat, message.id) = (chat.id.clone(), format!("notice-{}", chat.local_id_max));
+        chat.last_incoming = ReadPosition::of(&message).or(chat.last_incoming);
         self.append(&mut chat, &mut message)
     }
 
@@ -100,28 +100,25 @@ impl Transaction<'_> {
         })
     }
 
-    fn handle_group_change(&self, notice: GroupNotice, mut message: Message) -> Result<()> {
+    fn handle_group_change(
+        &self,
+        notice: GroupNotice,
+        group_ref: Option<Cursor>,
+        mut message: Message,
+    ) -> Result<()> {
+        self.apply_group_notice(&notice)?;
+        self.invalidate_contacts_fetch()?;
         let GroupNotice {
             group,
-            name,
             by,
             added,
             removed,
-            roles,
-            only_admins_post,
-            has_new_avatar,
-            mute_ends_ms,
+            ..
         } = notice;
-        self.invalidate_contacts_fetch()?;
         let me = &self.me.user;
         let mut chat = self.chat_row(&group)?;
-        if !name.is_empty() {
-            self.update_profile(&group, |profile| {
-                (profile.name, profile.fetched_at_ms) = (name.clone(), 0)
-            })?;
-        }
         let had_left = chat.has_left == Some(true);
-        let is_new_member = added.contains(me) && (chat.sort_key_max == 0 || had_left);
+        let is_new_member = added.contains(me) && (chat.local_id_max == 0 || had_left);
         let was_accepted = message.is_imported && chat.is_message_request == Some(false);
         if by != *me && !is_new_member {
             chat.require_consent();
@@ -144,19 +141,20 @@ impl Transaction<'_> {
         for user in removed.iter().filter(|user| ![me, &by].contains(user)) {
             chat.record_removal(user, message.timestamp_ms);
         }
-        let has_new_rule =
-            std::mem::replace(&mut chat.only_admins_post, only_admins_post) != only_admins_post;
-        let is_rename = added.len() + removed.len() + roles.len() == 0
-            && !has_new_avatar
-            && mute_ends_ms.is_none();
+        chat.observe_removal(group_ref.filter(|_| !removed.is_empty()));
         message.content = Content::GroupChanged {
-            name: is_rename.then_some(name),
-            only_admins_post: has_new_rule.then_some(only_admins_post),
-            mute_ends_ms: mute_ends_ms.map(clamp),
+            name: notice.has_new_name.then_some(notice.name),
+            only_admins_post: notice
+                .has_new_posting_rule
+                .then_some(notice.only_admins_post),
+            mute_ends_ms: notice.mute_ends_ms.map(clamp),
             added,
             removed,
         };
         (message.chat, message.author) = (group, by);
+        if let Some(group_ref) = group_ref {
+            message.set_order(group_ref, 0);
+        }
         let stored = self.find_copy(&message)?;
         if chat.has_cleared(&message) || stored.is_some_and(|stored| stored.is_imported) {
             return self.put_chat(&chat);
@@ -166,11 +164,11 @@ impl Transaction<'_> {
     }
 
     fn handle_undelivered(&self, notice: UndeliveredNotice) -> Result<()> {
-        const SQL: &str = "SELECT data
-            FROM (SELECT data FROM messages WHERE chat = ? ORDER BY sort_key DESC LIMIT ?)
-            WHERE json_valid(data) AND data ->> 'is_own' AND data ->> 'id' = ? LIMIT 1";
+        const CLAUSE: &str = "WHERE rowid IN
+              (SELECT rowid FROM messages WHERE chat = ? ORDER BY local_id DESC LIMIT ?)
+            AND json_valid(data) AND data ->> 'is_own' AND data ->> 'id' = ? LIMIT 1";
         let found = self
-            .documents::<Message>(SQL, (notice.group, UNDELIVERED_SCAN_MAX, notice.id))?
+            .select_messages(CLAUSE, (notice.group, UNDELIVERED_SCAN_MAX, notice.id))?
             .pop();
         let Some(mut message) = found else {
             return Ok(());
@@ -179,34 +177,5 @@ impl Transaction<'_> {
         message.not_delivered_to.sort();
         message.not_delivered_to.dedup();
         self.put_message(&message)
-    }
-
-    /// Handles a read mark from another of the user's devices.
-    fn handle_read_elsewhere(&self, notice: &ReadNotice) -> Result<()> {
-        const UNREAD: &str = "SELECT data ->> 'queue_position' AS position FROM messages
-            WHERE chat = ? AND json_valid(data) AND NOT data ->> 'is_own'
-              AND data ->> 'message_ref' IS NOT NULL AND position IS NOT NULL
-            ORDER BY sort_key DESC LIMIT ?";
-        let Some(up_to) = notice.up_to.map(Cursor::from) else {
-            return Ok(());
-        };
-        let mut chat = self.chat_row(&notice.from)?;
-        let positions: Vec<Cursor> = self.documents(UNREAD, (&chat.id, chat.unread))?;
-        chat.unread = positions
-            .iter()
-            .take_while(|position| **position > up_to)
-            .count() as u32;
-        // Another device marks a chat as read only after the user has accepted it.
-        self.infer_acceptance(&mut chat)?;
-        if chat
-            .last_incoming
-            .is_some_and(|last| last.queue_position <= up_to)
-        {
-            chat.read_position = chat.last_incoming;
-        }
-        chat.is_read_confirmed |= chat
-            .read_position
-            .is_some_and(|read| read.queue_position <= up_to);
-        self.put_chat(&chat)
     }
 }

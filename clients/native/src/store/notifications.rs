@@ -1,48 +1,28 @@
 //! The notifications that an app should show. They follow from the unread messages, so a lost push
 //! or a killed process never loses one.
 
-use roost_api::app_ids;
+use std::cmp::Reverse;
 
 use super::Transaction;
 use super::chats::ChatRow;
-use crate::text::{is_group, preview};
-use crate::{ChatNotification, Message, NotifiedMessage, Profile, Result, SYSTEM_CHAT, SyncResult};
+use crate::text::{is_group, name_with_address, preview};
+use crate::{ChatNotification, Message, NotifiedMessage, Result, SYSTEM_CHAT, SyncResult};
 
 /// Maximum number of messages per notification. Android shows about as many.
-const MESSAGES_MAX: usize = 8;
-/// Maximum number of a chat's newest rows that are examined.
-const SCAN_MAX: u32 = 64;
+const MESSAGES_MAX: u32 = 8;
 
 impl Transaction<'_> {
     /// Returns the notifications, newest first, and schedules a fetch of the outdated names in
     /// them.
     pub(crate) fn notifications(&self) -> Result<Vec<ChatNotification>> {
+        const ALERTING: &str = "WHERE NOT is_muted AND id != ?
+            AND id IN (SELECT chat FROM messages INDEXED BY unread WHERE is_unread)";
         let mut notifications = Vec::new();
-        for chat in self.alerting_chats()? {
-            let mut messages = self.messages_before(&chat.id, i64::MAX, SCAN_MAX)?;
-            // Deleted messages still count as unread.
-            messages.retain(|message| !message.is_own && message.message_ref.is_some());
-            messages.truncate(chat.unread as usize);
-            messages.retain(|message| message.has_text() && !message.is_imported);
-            messages.truncate(MESSAGES_MAX);
-            let Some(newest) = messages.first() else {
-                continue;
-            };
-            notifications.push(ChatNotification {
-                title: self.display_name(&chat.id)?,
-                is_group: is_group(&chat.id),
-                is_message_request: chat.is_message_request == Some(true),
-                unread: chat.unread,
-                is_new: newest.sort_key > chat.notified_key,
-                messages: messages
-                    .into_iter()
-                    .rev()
-                    .map(|message| self.notified_message(message))
-                    .collect::<Result<_>>()?,
-                chat: chat.id,
-            });
+        for chat in self.select_chats(ALERTING, [SYSTEM_CHAT])? {
+            notifications.extend(self.notification(chat)?);
         }
-        notifications.sort_by_key(|it| it.messages.last().map(|last| -last.message.sort_key));
+        notifications
+            .sort_by_key(|it| Reverse(it.messages.iter().map(|it| it.message.local_id).max()));
         Ok(notifications)
     }
 
@@ -51,22 +31,60 @@ impl Transaction<'_> {
         let notifications = self.notifications()?;
         for notification in notifications.iter().filter(|it| it.is_new) {
             self.update_chat(&notification.chat, |chat| {
-                chat.notified_key = chat.sort_key_max
+                chat.notified_id = chat.local_id_max
             })?;
+            // Otherwise, an app that takes its notifications on every change would do so twice.
+            self.changes.borrow_mut().chats.remove(&notification.chat);
         }
-        let unread = self.alerting_chats()?.into_iter().map(|chat| chat.unread);
         Ok(SyncResult {
             is_complete,
-            badge_count: unread.fold(0, u32::saturating_add),
+            badge_count: self.badge_count()?,
             notifications,
         })
     }
 
-    fn alerting_chats(&self) -> Result<Vec<ChatRow>> {
-        const SQL: &str = "SELECT data FROM chats WHERE data ->> 'unread' > 0";
-        let mut chats = self.documents::<ChatRow>(SQL, [])?;
-        chats.retain(|chat| !chat.state.is_muted() && chat.id != SYSTEM_CHAT);
-        Ok(chats)
+    pub(crate) fn dismiss_notification(&self, chat: &str) -> Result<()> {
+        if !self.has_unread(chat)? {
+            return Ok(());
+        }
+        self.update_chat(chat, |chat| chat.dismissed_id = chat.local_id_max)
+    }
+
+    fn notification(&self, chat: ChatRow) -> Result<Option<ChatNotification>> {
+        let messages = self.notifiable_messages(&chat.id, chat.dismissed_id, MESSAGES_MAX)?;
+        let Some(newest) = messages.first() else {
+            return Ok(None);
+        };
+        if self.profile(&chat.id)?.is_blocked {
+            return Ok(None);
+        }
+        let is_message_request = chat.is_message_request == Some(true);
+        let mut title = self.display_name(&chat.id)?;
+        // A stranger chooses the name of the group.
+        if is_message_request && is_group(&chat.id) {
+            title = name_with_address(chat.added_by.as_ref().unwrap_or(&newest.author), &title);
+        }
+        let seen_id = chat.notified_id.max(chat.dismissed_id);
+        Ok(Some(ChatNotification {
+            title,
+            is_group: is_group(&chat.id),
+            is_message_request,
+            unread: self.unread_count(&chat.id)?,
+            is_new: !self.notifiable_messages(&chat.id, seen_id, 1)?.is_empty(),
+            messages: (messages.into_iter().rev())
+                .map(|message| self.notified_message(message))
+                .collect::<Result<_>>()?,
+            chat: chat.id,
+        }))
+    }
+
+    /// Returns the unread messages that have arrived after a local id, newest first.
+    fn notifiable_messages(&self, chat: &str, after_id: i64, limit: u32) -> Result<Vec<Message>> {
+        const CLAUSE: &str = "INDEXED BY unread WHERE chat = ? AND is_unread AND local_id > ?
+              AND json_valid(data) AND NOT data ->> 'is_imported'
+              AND data ->> '$.content.type' IN ('Text', 'File', 'Custom')
+            ORDER BY sort_key DESC LIMIT ?";
+        self.select_messages(CLAUSE, (chat, after_id, limit))
     }
 
     fn notified_message(&self, message: Message) -> Result<NotifiedMessage> {
@@ -79,22 +97,7 @@ impl Transaction<'_> {
         })
     }
 
-    /// Returns a name that is never empty, and that a stranger cannot use to pose as a contact.
     fn display_name(&self, id: &str) -> Result<String> {
-        let Profile {
-            name,
-            contact_name,
-            is_name_ambiguous,
-            ..
-        } = self.profile_view(self.profile(id)?)?;
-        Ok(if !contact_name.is_empty() {
-            contact_name
-        } else if name.is_empty() {
-            app_ids::address(id)
-        } else if is_name_ambiguous {
-            format!("{} ({name})", app_ids::address(id))
-        } else {
-            name
-        })
+        Ok(self.named_profile(self.profile(id)?)?.display_name)
     }
 }

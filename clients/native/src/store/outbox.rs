@@ -15,7 +15,7 @@ use crate::{
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct OutboxRow {
     pub(crate) chat: String,
-    pub(crate) sort_key: i64,
+    pub(crate) local_id: i64,
     pub(crate) id: String,
     pub(crate) payload: Payload,
     pub(crate) relates_to: Option<RelatesTo>,
@@ -26,13 +26,13 @@ pub(crate) struct OutboxRow {
     pub(crate) is_resend: bool,
     /// See `Send.last_removal`.
     pub(crate) last_removal: Option<Cursor>,
-    /// The sort key of the send whose response will supply the ref in `relates_to`.
+    /// The local id of the send whose response will supply the ref in `relates_to`.
     pub(crate) waits_for: Option<i64>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) enum Payload {
-    /// The current content of the message with the same sort key.
+    /// The current content of the message with the same local id.
     #[default]
     Message,
     /// A reaction, edit or deletion. `original` is its target before the change, for rolling back.
@@ -75,15 +75,15 @@ impl Transaction<'_> {
             status: Some(DeliveryStatus::Queued),
             reply: quoted.map(|quoted| Quote {
                 author: quoted.author,
-                sort_key: Some(quoted.sort_key),
+                local_id: Some(quoted.local_id),
                 message_ref: quoted.message_ref,
                 ..Quote::default()
             }),
             ..Message::default()
         };
         body::validate(&mut message)?;
+        self.mark_read(chat)?;
         let mut chat = self.chat_row(chat)?;
-        chat.mark_read();
         chat.has_sent_message = true;
         // A kill must not leave the text both in the outbox and in the input field.
         if chat.draft.trim() == message.text.trim() {
@@ -163,7 +163,7 @@ impl Transaction<'_> {
     /// Makes sure that a message that has no ref yet does not stay with its recipients.
     pub(super) fn withdraw(&self, message: &Message) -> Result<()> {
         if !self.awaits_response(message)? {
-            return self.delete_outbox_row(&message.chat, message.sort_key);
+            return self.delete_outbox_row(&message.chat, message.local_id);
         }
         // Only the response to a retry, which will have no content, tells what to delete.
         if message.is_deleted() {
@@ -181,40 +181,45 @@ impl Transaction<'_> {
 
     /// Whether the server may have accepted a message that has no ref yet.
     fn awaits_response(&self, message: &Message) -> Result<bool> {
-        let row = self.outbox_row(&message.chat, message.sort_key)?;
+        let row = self.outbox_row(&message.chat, message.local_id)?;
         Ok(message.message_ref.is_none() && row.is_some_and(|row| row.sent_at_ms.is_some()))
     }
 
-    /// Passes a message's ref to the rows that wait for it. Without a ref, they are rejected.
+    /// Passes a message's ref to the rows that wait for it. If the message was rejected, they are
+    /// undone. That is a failure of their own only if an earlier attempt may have been accepted.
     pub(super) fn release_waiting(
         &self,
         chat: &str,
-        sort_key: i64,
-        message_ref: Option<Cursor>,
+        local_id: i64,
+        outcome: Result<Cursor, Code>,
     ) -> Result<()> {
         const SQL: &str = "SELECT data FROM outbox INDEXED BY waiting
-            WHERE chat = ? AND data ->> 'waits_for' = ? ORDER BY sort_key LIMIT 1";
-        while let Some(mut row) = self.documents::<OutboxRow>(SQL, (chat, sort_key))?.pop() {
-            match row.relates_to.as_mut().zip(message_ref) {
-                Some((relates_to, message_ref)) => {
+            WHERE chat = ? AND data ->> 'waits_for' = ? ORDER BY local_id LIMIT 1";
+        while let Some(mut row) = self.documents::<OutboxRow>(SQL, (chat, local_id))?.pop() {
+            match (&mut row.relates_to, outcome) {
+                (Some(relates_to), Ok(message_ref)) => {
                     (relates_to.message_ref, row.waits_for) = (message_ref, None);
                     self.put_outbox_row(&row)?;
                 }
-                None => self.reject(row, Code::NotFound)?,
+                (_, Err(Code::IdTooOld)) => self.reject(row, Code::IdTooOld)?,
+                _ => {
+                    self.settle_revision(&row, None)?;
+                    self.delete_outbox_row(chat, row.local_id)?;
+                }
             }
         }
         Ok(())
     }
 
-    /// Queues a send that does not appear as a message, and gives it a sort key and an id.
+    /// Queues a send that does not appear as a message, and gives it a local id and an id.
     pub(crate) fn enqueue_hidden(&self, chat: &str, id_prefix: &str, row: OutboxRow) -> Result<()> {
         let mut chat = self.chat_row(chat)?;
-        let sort_key = chat.next_sort_key(self.now_ms);
+        let local_id = chat.next_local_id(self.now_ms);
         let id = format!("{id_prefix}{}", Uuid::new_v4());
         self.put_chat(&chat)?;
         self.put_outbox_row(&OutboxRow {
             chat: chat.id,
-            sort_key,
+            local_id,
             id,
             ..row
         })
@@ -225,7 +230,7 @@ impl Transaction<'_> {
         use DeliveryStatus::{Expired, Rejected, Unknown};
         let has_failed = |old: &Message| matches!(old.status, Some(Expired | Rejected | Unknown));
         let Some(old) = self
-            .message(&message.chat, message.sort_key)?
+            .message(&message.chat, message.local_id)?
             .filter(has_failed)
         else {
             return Ok(());
@@ -235,7 +240,7 @@ impl Transaction<'_> {
                 "the message's content is not on this device",
             ));
         }
-        let quoted_key = old.reply.as_ref().and_then(|quote| quote.sort_key);
+        let quoted_key = old.reply.as_ref().and_then(|quote| quote.local_id);
         let quoted = quoted_key
             .map(|key| self.message(&old.chat, key))
             .transpose()?
@@ -270,7 +275,7 @@ impl Transaction<'_> {
         limit: u32,
         is_in_flight: impl Fn(i64) -> bool,
     ) -> Result<Vec<OutboxRow>> {
-        const KEYS: &str = "SELECT sort_key FROM outbox WHERE chat = ? ORDER BY sort_key LIMIT ?";
+        const KEYS: &str = "SELECT local_id FROM outbox WHERE chat = ? ORDER BY local_id LIMIT ?";
         let first_upload = self.first_upload(chat)?.unwrap_or(i64::MAX);
         let mut rows = Vec::new();
         for (key,) in self
@@ -287,7 +292,7 @@ impl Transaction<'_> {
                     self.find_referenced(chat, &reference.author, reference.message_ref)?
             {
                 // A target that is being resent will get a new ref.
-                if target.sort_key < key && self.is_being_resent(&target)? {
+                if target.local_id < key && self.is_being_resent(&target)? {
                     break;
                 }
                 reference.message_ref = target.message_ref.unwrap_or(reference.message_ref);
@@ -305,10 +310,25 @@ impl Transaction<'_> {
 
     /// Returns the frame for a row, without a producer id and position.
     pub(crate) fn to_send(&self, row: OutboxRow) -> Result<v1::Send> {
-        let mut status_of = None;
+        let mut excluded = Vec::new();
+        let mut last_removal = row.last_removal;
+        if is_group(&row.chat) {
+            let chat = self.chat_row(&row.chat)?;
+            last_removal = last_removal.or(chat.intended_group(row.local_id));
+            // For text that is resent as it was accepted, `last_removal` is exact.
+            if !row.is_resend || self.carries_revised_text(&row)? {
+                excluded = chat.excluded_members();
+            }
+        }
+        let (mut status_of, mut after_order, mut original_order) = (None, 0, 0);
         let (kind, body) = match row.payload {
             Payload::Message => {
-                body::encode(&self.message(&row.chat, row.sort_key)?.unwrap_or_default())
+                let message = self.message(&row.chat, row.local_id)?.unwrap_or_default();
+                if !is_group(&row.chat) {
+                    after_order = self.newest_order(&row.chat)?.seq as u64;
+                }
+                original_order = message.order().unwrap_or_default().seq as u64;
+                body::encode(&message)
             }
             Payload::Revision { text, .. } => (Kind::Text, text.into_bytes()),
             Payload::Data(bytes) => (Kind::Data, bytes),
@@ -322,15 +342,10 @@ impl Transaction<'_> {
             author: target.author,
             message_ref: Some(target.message_ref.into()),
         });
-        let mut excluded = Vec::new();
-        let mut last_removal = row.last_removal;
-        if is_group(&row.chat) {
-            let chat = self.chat_row(&row.chat)?;
-            last_removal = last_removal.or(chat.intended_group(row.sort_key));
-            excluded = chat.excluded(row.sort_key);
-        }
         Ok(v1::Send {
             excluded,
+            after_order,
+            original_order,
             id: row.id,
             to: row.chat,
             kind: kind.into(),
@@ -344,8 +359,8 @@ impl Transaction<'_> {
     }
 
     /// Stores the server's final response to a row.
-    pub(crate) fn apply_response(&self, sort_key: i64, response: &SendResponse) -> Result<()> {
-        let Some(mut row) = self.outbox_row(&response.to, sort_key)? else {
+    pub(crate) fn apply_response(&self, local_id: i64, response: &SendResponse) -> Result<()> {
+        let Some(mut row) = self.outbox_row(&response.to, local_id)? else {
             return Ok(());
         };
         let Some(message_ref) = response
@@ -362,10 +377,13 @@ impl Transaction<'_> {
             );
         };
         self.settle_revision(&row, Some(message_ref.seq))?;
-        self.delete_outbox_row(&row.chat, sort_key)?;
-        self.release_waiting(&row.chat, sort_key, Some(message_ref))?;
-        if let Some(mut message) = self.message(&row.chat, sort_key)? {
+        self.delete_outbox_row(&row.chat, local_id)?;
+        self.release_waiting(&row.chat, local_id, Ok(message_ref))?;
+        if let Some(mut message) = self.message(&row.chat, local_id)? {
             message.message_ref = Some(message_ref);
+            if matches!(row.payload, Payload::Message) {
+                message.set_order(message_ref, response.order);
+            }
             let sent_at_ms = *message
                 .sent_at_ms
                 .get_or_insert(row.sent_at_ms.unwrap_or(0));
@@ -396,11 +414,12 @@ impl Transaction<'_> {
         }
         let seq = clamp(response.last_removal_seq);
         row.last_removal = is_group(&row.chat).then_some(Cursor { seq, ..message_ref });
+        self.update_chat(&row.chat, |chat| chat.observe_removal(row.last_removal))?;
         self.execute(
             "REPLACE INTO accepted VALUES (?, ?, ?, ?)",
             (
                 &row.chat,
-                sort_key,
+                local_id,
                 self.now_ms,
                 serde_json::to_string(&row)?,
             ),
@@ -409,11 +428,12 @@ impl Transaction<'_> {
 
     /// Removes a row that can never be accepted, and shows the failure.
     pub(crate) fn reject(&self, row: OutboxRow, code: Code) -> Result<()> {
+        self.report_rejected_revision(&row, code)?;
         self.settle_revision(&row, None)?;
-        self.delete_outbox_row(&row.chat, row.sort_key)?;
-        self.release_waiting(&row.chat, row.sort_key, None)?;
+        self.delete_outbox_row(&row.chat, row.local_id)?;
+        self.release_waiting(&row.chat, row.local_id, Err(code))?;
         let (Payload::Message, Some(message)) =
-            (row.payload, self.message(&row.chat, row.sort_key)?)
+            (row.payload, self.message(&row.chat, row.local_id)?)
         else {
             return Ok(());
         };
@@ -432,33 +452,31 @@ impl Transaction<'_> {
     pub(crate) fn put_outbox_row(&self, row: &OutboxRow) -> Result<()> {
         self.execute(
             "REPLACE INTO outbox VALUES (?, ?, ?)",
-            (&row.chat, row.sort_key, serde_json::to_string(row)?),
+            (&row.chat, row.local_id, serde_json::to_string(row)?),
         )
     }
 
-    pub(super) fn outbox_row(&self, chat: &str, sort_key: i64) -> Result<Option<OutboxRow>> {
-        const SQL: &str = "SELECT data FROM outbox WHERE chat = ? AND sort_key = ?";
-        Ok(self.documents(SQL, (chat, sort_key))?.pop())
+    pub(super) fn outbox_row(&self, chat: &str, local_id: i64) -> Result<Option<OutboxRow>> {
+        const SQL: &str = "SELECT data FROM outbox WHERE chat = ? AND local_id = ?";
+        Ok(self.documents(SQL, (chat, local_id))?.pop())
     }
 
-    pub(super) fn delete_outbox_row(&self, chat: &str, sort_key: i64) -> Result<()> {
+    pub(super) fn delete_outbox_row(&self, chat: &str, local_id: i64) -> Result<()> {
         self.mark_changed(chat);
         self.execute(
-            "DELETE FROM outbox WHERE chat = ? AND sort_key = ?",
-            (chat, sort_key),
+            "DELETE FROM outbox WHERE chat = ? AND local_id = ?",
+            (chat, local_id),
         )
     }
 
     pub(super) fn is_being_resent(&self, message: &Message) -> Result<bool> {
         Ok(self
-            .outbox_row(&message.chat, message.sort_key)?
+            .outbox_row(&message.chat, message.local_id)?
             .is_some_and(|row| row.is_resend))
     }
 
     fn check_can_send(&self, chat: &str) -> Result<()> {
-        if self.account()?.ok_or(Error::NotSignedIn)?.is_removed {
-            return Err(Error::DeviceRemoved);
-        }
+        self.check_is_active()?;
         if !is_address(chat) {
             return Err(Error::invalid("the chat is not the id of a user or group"));
         }
@@ -470,7 +488,7 @@ impl OutboxRow {
     pub(super) fn of(message: &Message) -> Self {
         Self {
             chat: message.chat.clone(),
-            sort_key: message.sort_key,
+            local_id: message.local_id,
             id: message.id.clone(),
             ..Self::default()
         }
@@ -484,7 +502,7 @@ impl OutboxRow {
                 author: target.author.clone(),
                 message_ref: Cursor::default(),
             }),
-            waits_for: Some(target.sort_key),
+            waits_for: Some(target.local_id),
             ..Self::default()
         }
     }

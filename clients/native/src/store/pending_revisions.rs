@@ -3,12 +3,12 @@
 //! A stored message is its *confirmed* state with these revisions on top. Every change to the
 //! confirmed state goes through [`Transaction::rebase`], so a rejected revision leaves no trace.
 
-use roost_api::v1::Code;
+use roost_api::v1::{Code, Relation};
 
 use super::Transaction;
 use super::outbox::{OutboxRow, Payload};
 use super::revisions::Revision;
-use crate::{Message, Result, Version};
+use crate::{FailedAction, Message, Result, Version};
 
 impl Transaction<'_> {
     /// Returns a message without the pending revisions.
@@ -21,7 +21,7 @@ impl Transaction<'_> {
     }
 
     /// Changes the confirmed state of a message, and applies the pending revisions again.
-    /// `answered` is the sort key of a row that is no longer pending, and that the caller deletes.
+    /// `answered` is the local id of a row that is no longer pending, and that the caller deletes.
     pub(super) fn rebase(
         &self,
         message: Message,
@@ -35,12 +35,13 @@ impl Transaction<'_> {
             let before = message.clone();
             revision.apply(&mut message, &self.me.user);
             if message.is_deleted() && !before.is_deleted() {
+                message.is_unread = false;
                 self.delete_file(&before)?;
             }
         }
         for mut row in rows
             .into_iter()
-            .filter(|row| Some(row.sort_key) != answered)
+            .filter(|row| Some(row.local_id) != answered)
         {
             if let Payload::Revision { original, .. } = &mut row.payload {
                 *original = Some(Box::new(message.clone()));
@@ -62,13 +63,21 @@ impl Transaction<'_> {
         let Some(revision) = row.revision(&self.me.user, seq) else {
             return Ok(());
         };
-        let target = match (row.original(), &row.relates_to) {
-            (Some(original), _) => self.message(&row.chat, original.sort_key)?,
-            (None, Some(it)) => self.find_referenced(&row.chat, &it.author, it.message_ref)?,
-            (None, None) => None,
-        };
         let revision = seq.is_some().then_some(&revision);
-        target.map_or(Ok(()), |it| self.rebase(it, Some(row.sort_key), revision))
+        let target = self.revised_message(row)?;
+        target.map_or(Ok(()), |it| self.rebase(it, Some(row.local_id), revision))
+    }
+
+    /// Records a failure if a rejected row is a revision.
+    pub(super) fn report_rejected_revision(&self, row: &OutboxRow, code: Code) -> Result<()> {
+        let action = match row.revision(&self.me.user, None).map(|it| it.relation) {
+            Some(Relation::Reaction) => FailedAction::Reaction,
+            Some(Relation::Edit) => FailedAction::Edit,
+            Some(Relation::Deletion) => FailedAction::Deletion,
+            Some(Relation::Reply | Relation::Unspecified) | None => return Ok(()),
+        };
+        let local_id = self.revised_message(row)?.map(|message| message.local_id);
+        self.record_failure(&row.chat, action, local_id, code)
     }
 
     /// Rejects the edits that exceed the server's limit. Otherwise, a retry of the edited message
@@ -94,11 +103,19 @@ impl Transaction<'_> {
         self.delete_file(&confirmed)
     }
 
+    fn revised_message(&self, row: &OutboxRow) -> Result<Option<Message>> {
+        match (row.original(), &row.relates_to) {
+            (Some(original), _) => self.message(&row.chat, original.local_id),
+            (None, Some(it)) => self.find_referenced(&row.chat, &it.author, it.message_ref),
+            (None, None) => Ok(None),
+        }
+    }
+
     fn pending_revisions(&self, message: &Message) -> Result<Vec<OutboxRow>> {
         const SQL: &str = "SELECT data FROM outbox INDEXED BY revisions
-            WHERE chat = ? AND data ->> '$.payload.Revision.original.sort_key' = ?
-            ORDER BY sort_key";
-        self.documents(SQL, (&message.chat, message.sort_key))
+            WHERE chat = ? AND data ->> '$.payload.Revision.original.local_id' = ?
+            ORDER BY local_id";
+        self.documents(SQL, (&message.chat, message.local_id))
     }
 }
 

@@ -162,9 +162,9 @@ impl Transaction<'_> {
         range: &RangeInclusive<i64>,
         mut visit: impl FnMut(i64, Message) -> Result<()>,
     ) -> Result<()> {
-        const SQL: &str = "SELECT seq, sort_key FROM message_refs
+        const SQL: &str = "SELECT seq, local_id FROM message_refs
             WHERE chat = ? AND side = ? AND incarnation = ? AND seq BETWEEN ? AND ?";
-        for (seq, sort_key) in self.rows(
+        for (seq, local_id) in self.rows(
             SQL,
             (
                 chat,
@@ -174,7 +174,7 @@ impl Transaction<'_> {
                 range.end(),
             ),
         )? {
-            if let Some(message) = self.message(chat, sort_key)?
+            if let Some(message) = self.message(chat, local_id)?
                 && message.is_own
                 && message.message_ref == Some(Cursor { incarnation, seq })
                 && !self.is_being_resent(&message)?
@@ -187,11 +187,11 @@ impl Transaction<'_> {
 
     /// Handles missed receipts, any of which may have reported that a message expired.
     fn query_pending_statuses(&self) -> Result<()> {
-        for (chat, sort_key) in self.rows::<(String, i64)>(
-            "SELECT chat, sort_key FROM messages WHERE awaits_receipt",
+        for (chat, local_id) in self.rows::<(String, i64)>(
+            "SELECT chat, local_id FROM messages WHERE awaits_receipt",
             [],
         )? {
-            if let Some(message) = self.message(&chat, sort_key)?
+            if let Some(message) = self.message(&chat, local_id)?
                 && !self.is_being_resent(&message)?
             {
                 self.enqueue_status_query(&message)?;

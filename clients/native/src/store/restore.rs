@@ -11,6 +11,7 @@ use roost_api::v1::{Code, Relation, Welcome};
 
 use super::Transaction;
 use super::outbox::{OutboxRow, Payload};
+use super::revisions::RelatesTo;
 use crate::{DeliveryStatus, Message, Result, clamp};
 
 /// Messages accepted up to this long before a backup are also resent, to allow for clock skew.
@@ -70,33 +71,52 @@ impl Transaction<'_> {
             }
             self.put_chat(&chat)?;
         }
-        self.resend_since(since_ms)
+        self.resend_since(since_ms)?;
+        self.restrict_revised_text()
+    }
+
+    /// Whether a row's text may be newer than the row. It then goes out under the restrictions of
+    /// text that is written now.
+    pub(super) fn carries_revised_text(&self, row: &OutboxRow) -> Result<bool> {
+        Ok(match row.payload {
+            Payload::Message => {
+                let message = self.message(&row.chat, row.local_id)?;
+                message.is_some_and(|message| message.is_edited)
+            }
+            Payload::Revision { .. } => {
+                let relation = row.relates_to.as_ref().map(RelatesTo::relation);
+                row.is_resend && relation != Some(Relation::Deletion)
+            }
+            Payload::Data(_) | Payload::StatusQuery(_) => false,
+        })
     }
 
     /// Abandons the sends of a removed device. The server deduplicates per device, so resending
     /// them from a new device could create duplicates.
     pub(super) fn abandon_in_flight(&self) -> Result<()> {
-        const SENT: &str = "SELECT data FROM outbox WHERE data ->> 'sent_at_ms' ORDER BY sort_key";
+        const SENT: &str = "SELECT data FROM outbox WHERE data ->> 'sent_at_ms' ORDER BY local_id";
         // The new device may receive copies of everything that the removed one has sent.
         const DEDUP: &str = "INSERT OR IGNORE INTO dedup
-            SELECT data ->> 'sent_at_ms', data ->> 'chat', ?, ?, data ->> 'id', data ->> 'sort_key'
+            SELECT data ->> 'sent_at_ms', data ->> 'chat', ?, ?, data ->> 'id', data ->> 'local_id'
             FROM (SELECT data FROM accepted UNION ALL SELECT data FROM outbox)
             WHERE json_valid(data) AND data ->> 'sent_at_ms'";
         self.execute(DEDUP, (&self.me.user, self.me.device))?;
         self.execute("DELETE FROM accepted", [])?;
         for row in self.documents::<OutboxRow>(SENT, [])? {
             // Rolling back a revision changes the later rows.
-            let row = self.outbox_row(&row.chat, row.sort_key)?.unwrap_or(row);
-            match self.message(&row.chat, row.sort_key)? {
+            let Some(row) = self.outbox_row(&row.chat, row.local_id)? else {
+                continue;
+            };
+            match self.message(&row.chat, row.local_id)? {
                 Some(message) if message.status == Some(DeliveryStatus::Queued) => {
-                    self.delete_outbox_row(&row.chat, row.sort_key)?;
+                    self.delete_outbox_row(&row.chat, row.local_id)?;
                     self.put_message(&Message {
                         status: Some(DeliveryStatus::Unknown),
                         ..message
                     })?;
-                    self.release_waiting(&row.chat, row.sort_key, None)?;
+                    self.release_waiting(&row.chat, row.local_id, Err(Code::IdTooOld))?;
                 }
-                Some(_) => self.delete_outbox_row(&row.chat, row.sort_key)?,
+                Some(_) => self.delete_outbox_row(&row.chat, row.local_id)?,
                 None => self.reject(row, Code::IdTooOld)?,
             }
         }
@@ -131,7 +151,7 @@ impl Transaction<'_> {
                     };
                 }
                 (Payload::Message, _) => {
-                    let Some(message) = self.message(&row.chat, row.sort_key)? else {
+                    let Some(message) = self.message(&row.chat, row.local_id)? else {
                         continue;
                     };
                     if message.status == Some(DeliveryStatus::Expired)
@@ -155,8 +175,26 @@ impl Transaction<'_> {
             .iter()
             .filter(|row| matches!(row.payload, Payload::Message))
         {
-            self.message(&row.chat, row.sort_key)?
+            self.message(&row.chat, row.local_id)?
                 .map_or(Ok(()), |message| self.enqueue_upload(&message))?;
+        }
+        Ok(())
+    }
+
+    /// Makes a group reject revised text if the restore has undone any removal that this device
+    /// knows of.
+    fn restrict_revised_text(&self) -> Result<()> {
+        for mut row in self.documents::<OutboxRow>("SELECT data FROM outbox", [])? {
+            let chat = self.chat_row(&row.chat)?;
+            let intended = row.last_removal.or(chat.intended_group(row.local_id));
+            // Another incarnation would let the text into a group that has taken over the address.
+            if let Some(newest) = chat.last_removal
+                && intended.is_none_or(|it| it.incarnation == newest.incarnation && it < newest)
+                && self.carries_revised_text(&row)?
+            {
+                row.last_removal = Some(newest);
+                self.put_outbox_row(&row)?;
+            }
         }
         Ok(())
     }

@@ -38,7 +38,7 @@ enum Side {
     Incoming = 0,
     /// This user's direct messages.
     Outgoing = 1,
-    /// This user's queue, for a change to a group.
+    /// The changes to a group, which cannot be referred to.
     Notice = 2,
 }
 
@@ -69,9 +69,9 @@ impl Transaction<'_> {
         Ok(stored.flatten().filter(|stored| stored.id == message.id))
     }
 
-    /// Returns the sort key of a message that may have had another ref before a restore.
+    /// Returns the local id of a message that may have had another ref before a restore.
     pub(crate) fn find_resent(&self, message: &Message) -> Result<Option<i64>> {
-        const SQL: &str = "SELECT sort_key FROM dedup
+        const SQL: &str = "SELECT local_id FROM dedup
             WHERE sent_at_ms = ? AND chat = ? AND author = ? AND id = ?";
         let Message {
             sent_at_ms,
@@ -99,7 +99,7 @@ impl Transaction<'_> {
         } else {
             "REPLACE INTO message_refs VALUES (?, ?, ?, ?, ?)"
         };
-        self.execute(sql, (chat, side, incarnation, seq, message.sort_key))?;
+        self.execute(sql, (chat, side, incarnation, seq, message.local_id))?;
         for (by, relation, text, awaits_response, version) in
             self.rows::<(String, i32, String, bool, String)>(TAKE, key)?
         {
@@ -225,10 +225,9 @@ impl Transaction<'_> {
     }
 
     fn find_by_key(&self, key: RefKey<'_>) -> Result<Option<Message>> {
-        const SQL: &str = "SELECT data, chat, sort_key, timestamp_ms
-            FROM message_refs JOIN messages USING (chat, sort_key)
+        const CLAUSE: &str = "JOIN message_refs USING (chat, local_id)
             WHERE chat = ? AND side = ? AND incarnation = ? AND seq = ?";
-        Ok(self.decode_messages(SQL, key)?.pop())
+        Ok(self.select_messages(CLAUSE, key)?.pop())
     }
 }
 
@@ -322,7 +321,7 @@ pub(super) fn side(chat: &str, is_own: bool) -> u8 {
 fn ref_key(message: &Message) -> Option<RefKey<'_>> {
     let (side, position) = match message.message_ref {
         Some(position) => (side(&message.chat, message.is_own), position),
-        None => (Side::Notice as u8, message.queue_position?),
+        None => (Side::Notice as u8, message.order()?),
     };
     Some((&message.chat, side, position.incarnation, position.seq))
 }

@@ -2,17 +2,15 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use prost::Message as _;
 use roost_api::v1::client_frame::Frame as Request;
 use roost_api::v1::notice::Notice;
 use roost_api::v1::server_frame::Frame;
-use roost_api::v1::{self, Code, Kind, Relation, Status};
+use roost_api::v1::{self, Code, Relation, Status};
 use serde_json::Value;
 
-use super::{NOW_MS, REF_BASE, cursor, frame, message_ref, text_from_bob};
+use super::{NOW_MS, REF_BASE, cursor, frame, message_ref, notice, text_from_bob};
 use crate::session::Session;
 use crate::store::Store;
-use crate::store::chats::ChatRow;
 use crate::{ChatPatch, Content, Message, SYSTEM_CHAT};
 
 const CLOCK_AHEAD_MAX_MS: u64 = 300_000;
@@ -27,7 +25,8 @@ struct Model {
     time_ms: i64,
     restores: Vec<v1::RestoreInfo>,
     acknowledged: u64,
-    read_mark: Option<u64>,
+    /// The seq of the last read mark, and whether it was private.
+    read_mark: Option<(u64, bool)>,
     /// The refs of incoming messages, by seq.
     refs: HashMap<u64, v1::Cursor>,
     sends: VecDeque<v1::Send>,
@@ -45,10 +44,12 @@ fn passes_all_conformance_scenarios() {
         serde_json::from_str(include_str!("../../../../proto/conformance.json")).unwrap();
     for scenario in suite["scenarios"].as_array().unwrap() {
         let mut store = run(scenario);
-        let (sent, received): (Vec<_>, Vec<_>) = store
+        let (mut sent, received): (Vec<_>, Vec<_>) = store
             .messages("bob")
             .into_iter()
             .partition(|message| message.is_own);
+        // `sent` is in the order of writing, but a message can be rejected ahead of its turn.
+        sent.sort_by_key(|message| message.local_id);
         let expected =
             |key: &str| Vec::from_iter(scenario[key].as_str().unwrap_or("").split_whitespace());
         assert_eq!(
@@ -139,7 +140,7 @@ impl Model {
                 let v1::ReadMark { from, up_to, .. } = mark;
                 let expected_ref = self.refs.get(&up_to?.seq);
                 assert_eq!(mark.message_ref.as_ref(), expected_ref);
-                self.read_mark = Some(up_to?.seq);
+                self.read_mark = Some((up_to?.seq, mark.is_private));
                 Some(Frame::Read(v1::ReadResponse {
                     from,
                     up_to,
@@ -217,32 +218,27 @@ impl Model {
 
     fn envelope(&self, seq: u64, words: &[&str]) -> v1::Envelope {
         let chat = self.chat.clone();
-        let notice = match *words {
-            ["notice", _, "read", up_to] => Notice::Read(v1::ReadNotice {
+        match *words {
+            ["notice", _, "read", up_to, ..] => notice(Notice::Read(v1::ReadNotice {
                 from: chat,
                 up_to: cursor(up_to.parse().unwrap()),
-            }),
+                is_private: words.contains(&"private"),
+            })),
             ["notice", _, change, by, user] => {
                 let users = |name| Vec::from_iter((change == name).then(|| user.to_owned()));
-                Notice::GroupChanged(v1::GroupNotice {
-                    group: chat,
-                    by: by.into(),
-                    added: users("added"),
-                    removed: users("removed"),
-                    ..v1::GroupNotice::default()
-                })
+                v1::Envelope {
+                    group: chat.clone(),
+                    message_ref: message_ref(seq),
+                    ..notice(Notice::GroupChanged(v1::GroupNotice {
+                        group: chat,
+                        by: by.into(),
+                        added: users("added"),
+                        removed: users("removed"),
+                        ..v1::GroupNotice::default()
+                    }))
+                }
             }
-            _ => return self.message(seq, words[2], words[3], &words[4..]),
-        };
-        let body = v1::Notice {
-            notice: Some(notice),
-        }
-        .encode_to_vec()
-        .into();
-        v1::Envelope {
-            kind: Kind::Notice.into(),
-            body,
-            ..v1::Envelope::default()
+            _ => self.message(seq, words[2], words[3], &words[4..]),
         }
     }
 
@@ -261,6 +257,7 @@ impl Model {
             match Vec::from_iter(option.split(':'))[..] {
                 ["id", id] => envelope.id = id.into(),
                 ["ref", seq] => envelope.message_ref = message_ref(seq.parse().unwrap()),
+                ["order", order] => envelope.order = REF_BASE + order.parse::<u64>().unwrap(),
                 ["sent", time] => envelope.sent_at_ms = time.parse().unwrap(),
                 ["kind", kind] => envelope.kind = kind.parse().unwrap(),
                 ["redacted"] => envelope.is_redacted = true,
@@ -321,7 +318,7 @@ impl Model {
             ["delete-locally", number] => store.run(|tx| tx.delete_locally(message(number))),
             ["resend", number] => store.run(|tx| tx.resend(message(number))),
             ["clear"] => assert!(store.run(|tx| tx.clear_chat_step(chat, i64::MAX - 1))),
-            ["read"] => store.run(|tx| tx.update_chat(chat, ChatRow::mark_read)),
+            ["read"] => store.run(|tx| tx.mark_read(chat)),
             ["accept"] => store.run(|tx| {
                 tx.patch_chat(
                     chat,
@@ -346,7 +343,16 @@ impl Model {
                 Vec::from_iter(store.messages(&self.chat).iter().map(describe)),
                 words[1..]
             ),
-            ["marked", seq] => assert_eq!(self.read_mark, seq.parse().ok()),
+            ["marked", seq, ..] => {
+                let expected = seq.parse().ok().zip(Some(words.contains(&"private")));
+                assert_eq!(self.read_mark, expected);
+            }
+            ["failures", ..] => {
+                let failures = store.run(|tx| tx.failures()).into_iter();
+                let failures =
+                    failures.map(|it| format!("{:?}:", it.action).to_lowercase() + &it.code);
+                assert_eq!(Vec::from_iter(failures), words[1..]);
+            }
             ["finds", query, count] => assert_eq!(
                 store.run(|tx| tx.search(query, 99, None)).len().to_string(),
                 count

@@ -5,13 +5,14 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use roost_api::v1;
+use roost_api::v1::server_frame::Frame;
 
-use super::{KEY, NOW_MS, frame, text_from_bob};
+use super::{KEY, NOW_MS, frame, message_ref, text_from, text_from_bob};
 use crate::crypto::Key;
 use crate::history::export::Exporter;
 use crate::history::import::Importer;
-use crate::store::chats::ChatRow;
-use crate::store::{MIGRATIONS, Store};
+use crate::session::Session;
+use crate::store::{MIGRATIONS, Store, Transaction};
 use crate::{ChatPatch, Content, DeliveryStatus, Error, Options, Roost};
 
 fn receive(store: &mut Store, seq: u64, text: &str) {
@@ -67,48 +68,54 @@ fn secrets_and_deleted_text_are_not_in_the_file() {
     assert!(!contains("jwk") && !contains("bob"));
 }
 
-const ANN: &str = "+4915100000001";
-const BOB: &str = "+4915100000002";
-
-/// Returns a file with Ann's store as version 1 wrote it, and then changed by `sql`.
-fn version_1(sql: &str) -> tempfile::NamedTempFile {
+/// Returns a file with a store that has a row in each of the main tables, changed by `sql`.
+fn filled_store(sql: &str) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let rows = include_str!("version_1.sql");
-    let sql = format!("{} {rows} PRAGMA user_version = 1; {sql}", MIGRATIONS[0]);
-    let connection = rusqlite::Connection::open(file.path()).unwrap();
-    connection.execute_batch(&sql).unwrap();
+    let mut store = Store::signed_in(file.path().to_str().unwrap(), 1);
+    receive(&mut store, 1, "Hi");
+    store.run(|tx| {
+        let sent = tx.enqueue("bob", "Lake".into(), Content::Text, None)?;
+        let response = v1::SendResponse {
+            to: "bob".into(),
+            message_ref: message_ref(2),
+            ..v1::SendResponse::default()
+        };
+        tx.apply_response(sent.local_id, &response)?;
+        tx.enqueue("bob", "Queued".into(), Content::Text, None)
+    });
+    store.connection.execute_batch(sql).unwrap();
     file
 }
 
-fn open(file: &tempfile::NamedTempFile, key: u8) -> Store {
-    Store::open(file.path().to_str().unwrap(), Key([key; 32])).unwrap()
+fn open(file: &tempfile::NamedTempFile, key: Key) -> Store {
+    Store::open(file.path().to_str().unwrap(), key).unwrap()
 }
 
 fn texts(store: &mut Store) -> Vec<String> {
-    store.messages(BOB).into_iter().map(|it| it.text).collect()
+    store
+        .messages("bob")
+        .into_iter()
+        .map(|it| it.text)
+        .collect()
 }
 
 #[test]
-fn migration_keeps_everything_and_yields_the_current_schema() {
-    let file = version_1("");
-    let mut store = open(&file, 0);
-    assert_eq!(texts(&mut store), ["Edited", "Hi", "Lake", "Queued"]);
-    let schema = |store: &mut Store| -> Vec<(Option<String>,)> {
-        store.run(|tx| tx.rows("SELECT sql FROM sqlite_schema ORDER BY name", []))
-    };
-    assert_eq!(
-        schema(&mut store),
-        schema(&mut Store::signed_in(":memory:", 1))
-    );
+fn migration_is_atomic_and_an_older_sdk_rejects_its_result() {
+    let file = filled_store("");
+    let mut store = open(&file, KEY);
+    let with_steps = |steps: &[&'static str]| [&MIGRATIONS[..], steps].concat();
+    let step = "CREATE TABLE copies AS SELECT chat FROM messages";
+    let failing = with_steps(&[step, "not SQL"]);
+    assert!(store.transact(0, |tx| tx.migrate(&failing)).is_err());
+    assert_eq!(texts(&mut store), ["Hi", "Lake", "Queued"]);
     store.run(|tx| {
-        let chat = tx.chats()?.remove(0);
-        assert!(chat.is_pinned && chat.profile.name == "Bob");
-        assert_eq!((tx.pending_count()?, &*tx.credentials()?.user), (2, ANN));
-        assert_eq!(tx.file_usage()?[BOB], 41);
+        // The second call must not repeat the step.
+        (0..2).try_for_each(|_| tx.migrate(&with_steps(&[step])))?;
+        assert_eq!(tx.value("SELECT count(*) FROM copies", [])?, Some(3));
+        assert_eq!(tx.credentials()?.user, "ann");
         Ok(())
     });
-    let newer = version_1("PRAGMA user_version = 1000");
-    assert!(Store::open(newer.path().to_str().unwrap(), KEY).is_err());
+    assert!(Store::open(file.path().to_str().unwrap(), KEY).is_err());
 }
 
 #[test]
@@ -116,78 +123,120 @@ fn undecodable_row_fails_no_list() {
     for table in ["chats", "profiles", "messages", "outbox", "accepted"] {
         for data in [r#"'{"id": 7}'"#, "'[]'", "'{'", "CAST(x'ff' AS TEXT)"] {
             // Like damage on the disk, this bypasses the indexes.
-            let file = version_1(&format!(
+            let file = filled_store(&format!(
                 "PRAGMA writable_schema = ON;
                 CREATE TEMP TABLE hidden AS SELECT * FROM sqlite_schema WHERE sql LIKE '%INDEX%->%';
                 DELETE FROM sqlite_schema WHERE name IN (SELECT name FROM hidden);
                 PRAGMA writable_schema = RESET;
-                UPDATE {table} SET data = {data} WHERE rowid = 1;
+                UPDATE {table} SET data = {data} WHERE rowid = (SELECT min(rowid) FROM {table});
                 PRAGMA writable_schema = ON;
                 INSERT INTO sqlite_schema SELECT * FROM hidden"
             ));
-            let mut store = open(&file, 0);
-            assert_eq!(store.messages(BOB).len(), 4, "{table} {data}");
+            let mut store = open(&file, KEY);
+            assert_eq!(store.messages("bob").len(), 3, "{table} {data}");
             store.run(|tx| {
-                assert_eq!(tx.chats()?.len(), 1, "{table} {data}");
-                assert_eq!(tx.search("e", 9, None)?.len(), 3, "{table} {data}");
-                let queued = tx.messages_before(BOB, i64::MAX, 1)?.remove(0).status;
+                assert_eq!(tx.chats(9, "", None)?.len(), 1, "{table} {data}");
+                assert_eq!(tx.search("e", 9, None)?.len(), 2, "{table} {data}");
+                let queued = tx.last_message("bob")?.unwrap().status;
                 assert_eq!(queued == Some(DeliveryStatus::Unknown), table == "outbox");
                 tx.profiles_with("is_contact")?;
                 tx.notifications()?;
                 Exporter::default().next_part(tx)?;
-                tx.clear_chat_step(BOB, tx.chat_row(BOB)?.sort_key_max)
+                tx.clear_chat_step("bob", tx.chat_row("bob")?.local_id_max)
             });
-            assert!(store.messages(BOB).is_empty(), "{table} {data}");
+            assert!(store.messages("bob").is_empty(), "{table} {data}");
         }
     }
 }
 
 #[test]
 fn lost_key_costs_a_sign_in_and_a_wrong_key_nothing() {
-    let file = version_1("");
+    let file = filled_store("");
     let is_removed = |store: &mut Store| store.run(|tx| tx.account()).unwrap().is_removed;
-    assert!(is_removed(&mut open(&file, 9)));
-    let mut store = open(&file, 0);
+    assert!(is_removed(&mut open(&file, Key([9; 32]))));
+    let mut store = open(&file, KEY);
     assert!(!is_removed(&mut store));
     let mut credentials = store.run(|tx| tx.credentials());
     credentials.device += 1;
 
-    let mut store = open(&file, 9);
-    assert!(store.transact(0, |tx| tx.begin_sign_in(BOB)).is_err());
+    let mut store = open(&file, Key([9; 32]));
+    assert!(store.transact(0, |tx| tx.begin_sign_in("bob")).is_err());
     store.run(|tx| {
-        tx.begin_sign_in(ANN)
+        tx.begin_sign_in("ann")
             .and_then(|_| tx.complete_sign_in(credentials))
     });
     assert!(!is_removed(&mut store));
-    assert_eq!(texts(&mut store), ["Edited", "Hi", "Lake", "Queued"]);
+    assert_eq!(texts(&mut store), ["Hi", "Lake", "Queued"]);
+}
+
+/// Counts SQLite's instructions, which grow with every statement and every row that is visited.
+#[test]
+fn message_and_page_cost_the_same_with_many_chats() {
+    let costs = [10, 500].map(|count| {
+        let mut store = Store::signed_in(":memory:", 1);
+        for seq in 1..=count {
+            store.receive(text_from(&format!("+4915100{seq:06}"), seq));
+        }
+        let welcome = v1::Welcome {
+            in_flight_max: 9,
+            body_bytes_max: 9,
+            ..v1::Welcome::default()
+        };
+        let mut session = store.run(|tx| Session::open(tx, welcome));
+        let entries = frame([(count + 1, text_from_bob(1, "Hi"))]);
+        let exchange = |tx: &Transaction<'_>| {
+            session.step(tx, vec![Frame::Entries(entries)])?;
+            tx.enqueue("bob", "Hi".into(), Content::Text, None)?;
+            session.step(tx, Vec::new())?;
+            // Each write also wakes the workers.
+            tx.unsynced_states()?;
+            tx.continue_clearing()?;
+            tx.next_fetch_delay()
+        };
+        let changes = store.transact(NOW_MS, exchange).unwrap().1;
+        assert_eq!(Vec::from_iter(changes.chats), ["bob"]);
+        assert_eq!((changes.messages.len(), changes.received.len()), (2, 1));
+        let pages = [None, Some(false), Some(true)].map(|is_archived| {
+            let page = store.transact(NOW_MS, |tx| tx.chats(5, "", is_archived));
+            page.unwrap().1.steps
+        });
+        (changes.steps, pages)
+    });
+    assert_eq!(costs[0], costs[1]);
 }
 
 #[test]
-fn notification_alerts_once_and_ends_when_muted_or_read() {
+fn pages_cover_the_chat_list_in_order() {
     let mut store = Store::signed_in(":memory:", 1);
-    let take = |store: &mut Store| {
-        let result = store.run(|tx| tx.take_notifications(true));
-        let shown = result
-            .notifications
-            .iter()
-            .map(|it| (it.is_new, it.messages.len()));
-        (result.badge_count, shown.collect::<Vec<_>>())
-    };
-    receive(&mut store, 1, "a");
-    assert_eq!(take(&mut store), (1, vec![(true, 1)]));
-    assert_eq!(take(&mut store), (1, vec![(false, 1)]));
-    receive(&mut store, 2, "b");
-    assert_eq!(take(&mut store), (2, vec![(true, 2)]));
-    for (is_muted, expected) in [(true, (0, vec![])), (false, (2, vec![(false, 2)]))] {
-        let patch = ChatPatch {
-            is_muted: Some(is_muted),
-            ..ChatPatch::default()
-        };
-        store.run(|tx| tx.patch_chat("bob", patch));
-        assert_eq!(take(&mut store), expected);
+    for (seq, author) in (1..).zip(["pinned", "old", "deleted", "archived", "new", "newtoo"]) {
+        store.receive(v1::Envelope {
+            sent_at_ms: seq.min(5),
+            ..text_from(author, seq)
+        });
     }
-    store.run(|tx| tx.update_chat("bob", ChatRow::mark_read));
-    assert_eq!(take(&mut store), (0, vec![]));
+    store.run(|tx| {
+        for id in ["pinned", "archived"] {
+            let patch = ChatPatch {
+                is_pinned: Some(id == "pinned"),
+                is_archived: Some(id == "archived"),
+                ..ChatPatch::default()
+            };
+            tx.patch_chat(id, patch)?;
+        }
+        tx.mark_cleared("deleted", true)?;
+        tx.continue_clearing()
+    });
+    let mut list = |is_archived| {
+        let (mut ids, mut after) = (Vec::new(), String::new());
+        while let Some(chat) = store.run(|tx| tx.chats(1, &after, is_archived)).pop() {
+            ids.push(chat.id);
+            after = chat.sort_key;
+        }
+        ids.join(" ")
+    };
+    assert_eq!(list(None), "pinned new newtoo archived old");
+    assert_eq!(list(Some(false)), "pinned new newtoo old");
+    assert_eq!(list(Some(true)), "archived");
 }
 
 #[test]
@@ -230,12 +279,7 @@ fn order_survives_clock_jumps() {
 fn marking_a_read_chat_causes_no_event() {
     let mut store = Store::signed_in(":memory:", 1);
     receive(&mut store, 1, "a");
-    let mut mark_read = || {
-        store
-            .transact(0, |tx| tx.update_chat("bob", ChatRow::mark_read))
-            .unwrap()
-            .1
-    };
+    let mut mark_read = || store.transact(0, |tx| tx.mark_read("bob")).unwrap().1;
     assert_eq!([mark_read().chats.len(), mark_read().chats.len()], [1, 0]);
 }
 
@@ -246,11 +290,11 @@ fn no_entry_can_block_the_queue_or_an_archive() {
     let mut rng = StdRng::seed_from_u64(0);
     for seq in 1..2_000 {
         let frame = frame([(seq, hostile_envelope(&mut rng, seq))]);
-        store.run(|tx| tx.apply_entries(&frame).and_then(|_| tx.chats()));
+        store.run(|tx| tx.apply_entries(&frame).and_then(|_| tx.chats(9, "", None)));
     }
 
     let part = store.run(|tx| Exporter::default().next_part(tx));
-    Store::signed_in(":memory:", 2).run(|tx| Importer::new(NOW_MS, true).import_part(tx, part));
+    Store::signed_in(":memory:", 2).run(|tx| Importer::new(true).import_part(tx, part));
 }
 
 fn hostile_envelope(rng: &mut StdRng, seq: u64) -> v1::Envelope {

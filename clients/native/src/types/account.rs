@@ -32,6 +32,8 @@ pub struct PinRequest {
     /// Proves that this device requested the PIN.
     #[serde(with = "base64_bytes")]
     pub secret: Vec<u8>,
+    /// The PIN itself, if the server is in development mode.
+    pub development_pin: Option<String>,
 }
 
 /// A single-use invitation for another device.
@@ -63,6 +65,8 @@ pub struct Device {
     pub name: String,
     /// The last day on which it was connected, in days since the Unix epoch.
     pub last_seen_day: u32,
+    /// Whether it is this device.
+    pub is_current: bool,
 }
 
 /// A service that wakes offline devices.
@@ -103,9 +107,9 @@ pub struct ProfilePatch {
     pub is_unlisted: Option<bool>,
 }
 
-/// A group, as the server has it.
+/// A group and its members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupInfo {
+pub struct Group {
     /// The id of the group and its chat.
     pub id: String,
     /// The name.

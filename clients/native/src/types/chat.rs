@@ -9,6 +9,10 @@ use super::{Message, base64_bytes};
 pub struct Chat {
     /// The id of the user or group, or `~roost` for the chat with account notices.
     pub id: String,
+    /// The position in the chat list, and the cursor for paging. It ascends down the list.
+    pub sort_key: String,
+    /// Whether `get_chats` returns the chat.
+    pub is_listed: bool,
     /// The cached profile of the user or group.
     pub profile: Profile,
     /// The newest message, with the first 1,000 characters of its text.
@@ -28,12 +32,17 @@ pub struct Chat {
     /// Whether a stranger started the chat. Read receipts and automatic downloads are withheld
     /// until the user accepts it or writes to it.
     pub is_message_request: bool,
+    /// Whether the user has written to the chat, on any device.
+    pub has_sent_message: bool,
     /// The stranger who added the user to the group.
     pub added_by: Option<String>,
     /// Whether the user is no longer a member of the group.
     pub has_left: bool,
     /// Whether only admins may post in the group.
     pub only_admins_post: bool,
+    /// Removed members whom a restore of the cluster may have brought back. While one of them is in
+    /// the group, this user's messages are rejected with `FORBIDDEN`.
+    pub excluded_members: Vec<String>,
 }
 
 /// Changes to a chat. All but the draft reach the user's other devices. Unset fields stay as they
@@ -62,10 +71,13 @@ pub struct Profile {
     pub name: String,
     /// This user's own name for them; may be empty.
     pub contact_name: String,
+    /// The name to show, which is never empty. If `is_name_ambiguous`, it starts with the address.
+    pub display_name: String,
     /// An image of at most 1,024 x 1,024 pixels, or empty.
     #[serde(with = "base64_bytes")]
     pub avatar: Vec<u8>,
-    /// Whether a contact or service account has the same name. If so, also show the id.
+    /// Whether `name` must not be shown without the address, because it is a stranger's or could be
+    /// mistaken for another.
     pub is_name_ambiguous: bool,
     /// Time at which one of their devices last went offline; 0 unless `is_subscribed`.
     pub last_seen_ms: i64,
@@ -89,12 +101,12 @@ pub struct Profile {
     pub is_unlisted: bool,
 }
 
-/// The result of `sync_notifications`.
+/// The result of `sync_notifications` and `take_notifications`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncResult {
     /// Whether nothing is left to receive, send or download.
     pub is_complete: bool,
-    /// Number of unread messages in the chats that are not muted.
+    /// See `get_unread_count`.
     pub badge_count: u32,
     /// All notifications that should be visible, newest first. Remove any others.
     pub notifications: Vec<ChatNotification>,
@@ -105,7 +117,8 @@ pub struct SyncResult {
 pub struct ChatNotification {
     /// The id of the user or group, which also identifies the notification.
     pub chat: String,
-    /// The name of the user or group, or the address if there is none.
+    /// The chat's `display_name`. For a group that is a message request, it starts with the address
+    /// of the stranger.
     pub title: String,
     /// Whether the chat is a group.
     pub is_group: bool,
@@ -115,14 +128,14 @@ pub struct ChatNotification {
     pub unread: u32,
     /// Whether it has a message that no earlier call has returned. If not, update it silently.
     pub is_new: bool,
-    /// The last 1 to 8 unread messages, oldest first.
+    /// The last 1 to 8 unread messages that were not dismissed, oldest first.
     pub messages: Vec<NotifiedMessage>,
 }
 
 /// A message in a notification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotifiedMessage {
-    /// The author's name, or their address if there is none.
+    /// The author's `display_name`.
     pub author_name: String,
     /// The message, with the first 1,000 characters of its text. A file's caption may be empty.
     pub message: Message,

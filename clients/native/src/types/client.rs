@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::base64_bytes;
+use super::{Failure, Message, MessageKey, base64_bytes};
 
 /// Options for opening a client.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -59,14 +59,31 @@ pub enum ConnectionState {
 /// A notification for subscribers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type")]
+#[expect(clippy::large_enum_variant, reason = "the bindings have no boxes")]
 pub enum Event {
-    /// Chats, their messages or their profiles have changed.
+    /// Stored data has changed.
     Changed {
-        /// The ids of the users and groups.
+        /// The chats whose list entry, messages or failures have changed.
         chats: Vec<String>,
+        /// The messages that were added, changed or removed. Their quotes have changed with them.
+        messages: Vec<MessageKey>,
+        /// The users and groups whose profiles have changed.
+        profiles: Vec<String>,
+        /// The groups whose name, members or rules have changed.
+        groups: Vec<String>,
     },
-    /// Anything may have changed, because the account has changed, another process has written to
-    /// the store, or the subscriber has fallen behind.
+    /// A new message from someone else has been stored. History and notices cause no such event.
+    Message {
+        /// The message, which is still unread.
+        message: Message,
+    },
+    /// An action has failed. It is also in `get_failures`.
+    Failed {
+        /// The failure.
+        failure: Failure,
+    },
+    /// Anything may have changed, because the device has signed in or out, another process has
+    /// written to the store, or the subscriber has fallen behind and missed events.
     Reload,
     /// The connection state has changed.
     Connection {
@@ -93,8 +110,8 @@ pub enum Event {
     Progress {
         /// The message's chat.
         chat: String,
-        /// The message's sort key.
-        sort_key: i64,
+        /// The message's local id.
+        local_id: i64,
         /// From 0 to 1.
         fraction: f64,
     },

@@ -125,8 +125,12 @@ impl Error {
     pub(crate) fn is_device_removed(&self) -> bool {
         matches!(
             self.final_code(),
-            Some(Code::Unauthenticated | Code::RegisteredElsewhere)
+            Some(Code::Unauthenticated | Code::RegisteredElsewhere | Code::DeviceWiped)
         )
+    }
+
+    pub(crate) fn is_device_wiped(&self) -> bool {
+        self.final_code() == Some(Code::DeviceWiped)
     }
 }
 

@@ -12,8 +12,11 @@ use super::base64_bytes;
 pub struct Message {
     /// The id of the user or group.
     pub chat: String,
-    /// Identifies and orders the messages within a chat on this device. Never changes.
-    pub sort_key: i64,
+    /// Identifies the message within its chat on this device. Never changes.
+    pub local_id: i64,
+    /// The position in the chat, and the cursor for paging. Compare it bytewise, and do not parse
+    /// it. It changes when the server accepts or rejects a queued message.
+    pub sort_key: String,
     /// The id that the sending device chose.
     pub id: String,
     /// The sender's user id. Empty for an account notice.
@@ -34,6 +37,8 @@ pub struct Message {
     pub is_status_unknown: bool,
     /// Group members who did not get the message because their queues were full.
     pub not_delivered_to: Vec<String>,
+    /// Whether the message counts toward its chat's `unread`.
+    pub is_unread: bool,
     /// Whether the author has edited the text.
     pub is_edited: bool,
     /// Whether the message is history, for which the app should not alert the user.
@@ -52,6 +57,43 @@ pub struct Message {
     /// The version of each user's last reaction, and under the key `""`, of the last edit.
     #[serde(default)]
     pub versions: HashMap<String, Version>,
+}
+
+/// Identifies a message on this device.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MessageKey {
+    /// The id of the user or group.
+    pub chat: String,
+    /// The message's local id.
+    pub local_id: i64,
+}
+
+/// An action that took effect on this device, and has then failed for good.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// Identifies the failure for `dismiss_failure`.
+    pub id: i64,
+    /// The id of the user or group.
+    pub chat: String,
+    /// What has failed.
+    pub action: FailedAction,
+    /// The message concerned, if it was on this device.
+    pub local_id: Option<i64>,
+    /// The protocol error code. With `ID_TOO_OLD`, an earlier attempt may have succeeded.
+    pub code: String,
+}
+
+/// The action that a failure reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FailedAction {
+    /// Others may not see the reaction.
+    Reaction,
+    /// Others may still see the old text.
+    Edit,
+    /// Others may still see the message.
+    Deletion,
+    /// A change to the chat's state has not reached the user's other devices.
+    ChatSettings,
 }
 
 /// Orders the reactions or edits of one user.
@@ -107,7 +149,7 @@ pub enum Content {
         name: Option<String>,
         /// Set if the change restricts posting to admins or lifts that restriction.
         only_admins_post: Option<bool>,
-        /// Set if the author has muted this user, or with 0, lifted the mute; see `GroupInfo`.
+        /// Set if the author has muted this user, or with 0, lifted the mute; see `Group`.
         mute_ends_ms: Option<i64>,
         /// New members.
         added: Vec<String>,
@@ -219,8 +261,8 @@ pub struct FileData {
 pub struct Quote {
     /// The quoted message's author.
     pub author: String,
-    /// Its sort key, if it is or was on this device.
-    pub sort_key: Option<i64>,
+    /// Its local id, if it is or was on this device.
+    pub local_id: Option<i64>,
     /// Its position on the server.
     pub message_ref: Option<Cursor>,
     /// The first 1,000 characters of its text or caption.

@@ -1,8 +1,9 @@
-//! Sends changed chat states to the server, and deletes the messages that another device has
-//! cleared.
+//! Keeps the contacts and chat states equal to the server's, and deletes the messages that another
+//! device has cleared.
 
 use std::convert::Infallible;
 
+use roost_api::accounts as wire;
 use roost_api::v1::ChatStates;
 use tokio::time::sleep;
 
@@ -15,14 +16,45 @@ pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
         context.wait_until_online().await;
         sync_states(login).await
     };
+    let fetch = async || {
+        context.wait_until_online().await;
+        fetch_contacts(login).await
+    };
     let clear = async || {
         let step = login.database.transact(|tx| tx.continue_clearing());
         step.await.map(drop)
     };
     tokio::select! {
         never = after_each_write(login, sync) => never,
+        never = after_each_write(login, fetch) => never,
         never = after_each_write(login, clear) => never,
     }
+}
+
+/// Fetches the contacts, blocked users, groups and chat states if the store's copies may be
+/// outdated.
+pub(super) async fn fetch_contacts(Login { database, rpc, .. }: &Login) -> Result<()> {
+    let fetch = database.transact(|tx| tx.device()).await?.contacts_fetch;
+    if fetch.is_none() {
+        return Ok(());
+    }
+    let (contacts, blocked, groups, states) = tokio::try_join!(
+        async { call!(rpc, list_contacts, wire::ListContactsRequest {}) },
+        async { call!(rpc, list_blocked, wire::ListBlockedRequest {}) },
+        async { call!(rpc, list_groups, wire::ListGroupsRequest {}) },
+        async { call!(rpc, list_chat_states, wire::ListChatStatesRequest {}) },
+    )?;
+    let result = database.transact(move |tx| {
+        // A notice that has arrived in the meantime may be newer than the lists.
+        if tx.device()?.contacts_fetch != fetch {
+            return Ok(());
+        }
+        tx.reconcile_states(states.chats)?;
+        tx.replace_contacts(&contacts.contacts, &blocked.users)?;
+        tx.replace_groups(&groups.groups)?;
+        tx.update_device(|device| device.contacts_fetch = None)
+    });
+    result.await
 }
 
 /// A step that makes progress is itself a write.
@@ -50,11 +82,13 @@ async fn sync_states(Login { database, rpc, .. }: &Login) -> Result<()> {
     let request = ChatStates {
         chats: chats.clone(),
     };
-    // After a final error, such as too many chats, the change stays on this device.
-    if let Err(error) = call!(rpc, merge_chat_states, request)
-        && error.final_code().is_none()
-    {
-        return Err(error);
-    }
-    database.transact(move |tx| tx.confirm_states(&chats)).await
+    let rejection = match call!(rpc, merge_chat_states, request) {
+        Ok(_) => None,
+        // A removed device keeps its changes for the next sign-in.
+        Err(error) if error.is_device_removed() => return Err(error),
+        Err(error) => Some(error.final_code().ok_or(error)?),
+    };
+    database
+        .transact(move |tx| tx.confirm_states(&chats, rejection))
+        .await
 }

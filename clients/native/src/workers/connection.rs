@@ -313,10 +313,7 @@ impl Driver<'_> {
                     user,
                 });
             }
-            Pubsub(event) if event.topic == PROFILE_TOPIC => database
-                .notifier
-                .stale_profiles
-                .send_modify(|ids| ids.extend([user])),
+            Pubsub(event) if event.topic == PROFILE_TOPIC => database.refresh_profile(user),
             Pubsub(_) | Iq(_) => {}
         }
     }

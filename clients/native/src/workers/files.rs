@@ -57,7 +57,7 @@ pub(super) async fn run(context: &Context, login: &Login) -> Infallible {
             .await;
         let now = Instant::now();
         let list_retry = ready.is_err().then_some(now + LIST_RETRY_DELAY);
-        let key_of = |transfer: &Transfer| (transfer.chat.clone(), transfer.sort_key);
+        let key_of = |transfer: &Transfer| (transfer.chat.clone(), transfer.local_id);
         let mut ready = ready.unwrap_or_default();
         // Transfers that keep failing must not take the slots of the others.
         ready.sort_by_cached_key(|transfer| {
@@ -244,13 +244,13 @@ impl Attempt<'_> {
     ) -> Result<T> {
         let transfer = self.transfer.clone();
         let result = self.login.database.transact(move |tx| {
-            if tx.transfer(&transfer.chat, transfer.sort_key)?.as_ref() != Some(&transfer) {
+            if tx.transfer(&transfer.chat, transfer.local_id)?.as_ref() != Some(&transfer) {
                 return Err(Error::invalid("the transfer has been replaced"));
             }
             work(
                 tx,
                 &transfer,
-                tx.message(&transfer.chat, transfer.sort_key)?
+                tx.message(&transfer.chat, transfer.local_id)?
                     .unwrap_or_default(),
             )
         });
@@ -259,10 +259,10 @@ impl Attempt<'_> {
 
     fn report(&self, offset: i64, file: &FileMetadata) {
         let chat = self.transfer.chat.clone();
-        let sort_key = self.transfer.sort_key;
+        let local_id = self.transfer.local_id;
         self.login.database.emit(Event::Progress {
             chat,
-            sort_key,
+            local_id,
             fraction: offset as f64 / file.size_bytes as f64,
         });
     }

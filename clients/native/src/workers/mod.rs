@@ -4,10 +4,11 @@
 mod backlog_probe;
 mod chats;
 mod connection;
+mod fetches;
 mod files;
 mod history;
 mod media;
-mod profiles;
+mod sign_outs;
 
 use std::future::pending;
 use std::panic::AssertUnwindSafe;
@@ -22,7 +23,8 @@ use tokio::time::{sleep, timeout};
 use crate::context::{Context, Login};
 use crate::{ConnectionState, Error, Event, Result};
 pub(crate) use connection::presence;
-pub(crate) use profiles::fetch_notified_names;
+pub(crate) use fetches::{fetch_group, fetch_notified_names};
+pub(crate) use sign_outs::finish_sign_outs;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 /// Delay before the workers restart after a panic, or if the account cannot be read.
@@ -73,15 +75,19 @@ async fn serve_account(context: &Context) -> Result<()> {
         .map(|login| login.me.clone())
         .unwrap_or_default();
     let work = async {
-        match &login {
-            Some(login) => run_workers(context, login).await?,
-            None => context.set_state(ConnectionState::SignedOut),
-        }
+        let serve = async {
+            match &login {
+                Some(login) => run_workers(context, login).await?,
+                None => context.set_state(ConnectionState::SignedOut),
+            }
+            Ok::<_, Error>(())
+        };
+        tokio::try_join!(serve, finish_sign_outs(context).map(Ok))?;
         pending().await
     };
     let account_change = async {
         loop {
-            if let Ok(Event::Reload) | Err(_) = events.recv().await
+            if let Ok(Event::Reload) | Err(_) = events.recv().await.as_deref()
                 && context.database.transact(|tx| Ok(tx.me.clone())).await? != me
             {
                 return Ok(());
@@ -95,11 +101,8 @@ async fn serve_account(context: &Context) -> Result<()> {
     match result {
         Ok(()) | Err(Error::NotSignedIn) => {
             *context.epoch.lock() = None;
-            context
-                .database
-                .notifier
-                .stale_profiles
-                .send_modify(|ids| ids.clear());
+            let wanted = &context.database.notifier.wanted;
+            wanted.send_modify(|wanted| wanted.clear());
             Ok(())
         }
         Err(error) => Err(error),
@@ -114,18 +117,22 @@ async fn run_workers(context: &Context, login: &Login) -> Result<()> {
         return Ok(());
     }
     context.set_state(ConnectionState::Connecting);
-    // Without the contact list, contacts would appear as strangers. `profiles` retries a failure.
-    drop(timeout(CONTACTS_TIMEOUT, profiles::fetch_contacts(login)).await);
+    // Without the contact list, contacts would appear as strangers. `chats` retries a failure.
+    drop(timeout(CONTACTS_TIMEOUT, chats::fetch_contacts(login)).await);
     let error = tokio::select! {
         error = connection::run(context, login) => error,
         never = chats::run(context, login) => match never {},
-        never = profiles::run(context, login) => match never {},
+        never = fetches::run(context, login) => match never {},
         never = files::run(context, login), if !context.is_background => match never {},
         never = history::run(context, login), if !context.is_background => match never {},
     };
     let Error::Server { code, .. } = &error else {
         return Err(error);
     };
+    if error.is_device_wiped() {
+        login.database.wipe(true).await?;
+        return Err(Error::NotSignedIn);
+    }
     if error.is_device_removed() {
         login
             .database

@@ -16,6 +16,7 @@ async fn termination_reports_reason() {
     for (code, expected) in [
         (Code::Displaced, "another session"),
         (Code::Unauthenticated, "credentials"),
+        (Code::DeviceWiped, "credentials"),
         (Code::Invalid, "INVALID"),
     ] {
         let client = server.client();

@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result, ensure};
 use roost_sdk::{
-    Account, ConnectionState, DeliveryStatus, Event, GroupRole, HistoryState, ProfilePatch,
-    PushService, Roost,
+    ConnectionState, DeliveryStatus, Event, GroupRole, HistoryState, ProfilePatch, PushService,
+    Roost,
 };
 use roost_test_harness::test_cluster::with_timeout;
 
@@ -31,8 +31,8 @@ mod notifications;
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn examples_have_their_documented_effects() -> Result<()> {
     let mut fixture = Fixture::start_node("").await?;
-    let (ann, account) = sign_up(&mut fixture, ANN).await?;
-    let (bob, _) = sign_up(&mut fixture, BOB).await?;
+    let ann = sign_up(&mut fixture, ANN).await?;
+    let bob = sign_up(&mut fixture, BOB).await?;
     set_name(&bob, "Bob").await?;
     bob.set_presence(true);
     // Typing and presence events are dropped unless both users have a session.
@@ -45,11 +45,11 @@ async fn examples_have_their_documented_effects() -> Result<()> {
     check_groups(&ann, &bob).await?;
     let tablet = fixture.open("tablet").await?;
     check_history(&ann, &tablet).await?;
-    check_devices(&ann, &account, &tablet).await?;
+    check_devices(&ann, &tablet).await?;
     fixture.cluster.finish().await
 }
 
-async fn sign_up(fixture: &mut Fixture, phone: &str) -> Result<(Roost, Account)> {
+async fn sign_up(fixture: &mut Fixture, phone: &str) -> Result<Roost> {
     let roost = fixture.open(phone).await?;
     let pin = async { fixture.sms.next().await.pin().to_owned() };
     let sign_up = account::sign_up(&roost, phone, pin);
@@ -58,7 +58,7 @@ async fn sign_up(fixture: &mut Fixture, phone: &str) -> Result<(Roost, Account)>
     // A device that is signed in needs no PIN.
     let again = account::sign_up(&roost, phone, async { String::new() }).await?;
     ensure!(again.device == account.device);
-    Ok((roost, account))
+    Ok(roost)
 }
 
 async fn check_contacts(ann: &Roost, bob: &Roost) -> Result<()> {
@@ -155,7 +155,7 @@ async fn check_groups(ann: &Roost, bob: &Roost) -> Result<()> {
     groups::join_and_greet(bob, &group, &code).await?;
     find(ann, &group, "Hello, all", |message| message.author == BOB).await?;
     groups::make_admin(ann, &group, BOB).await?;
-    let group = bob.get_group(group).await?;
+    let group = ann.get_group(group).await?;
     let roles: Vec<_> = group
         .members
         .iter()
@@ -181,14 +181,16 @@ async fn check_history(ann: &Roost, tablet: &Roost) -> Result<()> {
     transfer(tablet, HistoryState::Canceled).await.map(drop)
 }
 
-async fn check_devices(ann: &Roost, account: &Account, tablet: &Roost) -> Result<()> {
-    account::remove_other_devices(ann, account).await?;
+async fn check_devices(ann: &Roost, tablet: &Roost) -> Result<()> {
+    account::wipe_other_devices(ann).await?;
     let devices = ann.list_devices().await?.devices;
     ensure!(devices.len() == 1 && devices[0].name == "phone");
     until(tablet, "the end of the session", async || {
-        Ok(matches!(tablet.connection(), ConnectionState::Ended { .. }).then_some(()))
+        Ok((tablet.connection() == ConnectionState::SignedOut).then_some(()))
     })
-    .await
+    .await?;
+    ensure!(texts(tablet, BOB).await?.is_empty());
+    Ok(())
 }
 
 async fn set_name(roost: &Roost, name: &str) -> Result<()> {

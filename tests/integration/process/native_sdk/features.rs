@@ -1,7 +1,9 @@
 //! The features that depend on the server's account and file APIs.
 
 use anyhow::{Result, ensure};
-use roost_sdk::{Attachment, ConnectionState, DeliveryStatus, Error, GroupPatch, ProfilePatch};
+use roost_sdk::{
+    Attachment, ConnectionState, DeliveryStatus, Error, GroupPatch, Options, ProfilePatch, Roost,
+};
 use roost_test_harness::test_cluster::with_timeout;
 
 use super::{ANN, BOB, Fixture, deliver, download, find, is_downloaded, texts, until};
@@ -79,7 +81,7 @@ async fn groups_contacts_and_presence_work() -> Result<()> {
     .await?;
     until(&tablet, "the group", async || {
         Ok(tablet
-            .get_chats()
+            .get_chats(None, None, None)
             .await?
             .into_iter()
             .find(|chat| chat.profile.name == "Hiking"))
@@ -152,7 +154,7 @@ async fn uploads_fail_over_and_accepting_a_request_downloads_them() -> Result<()
         let mut options = fixture.options(ANN);
         let text = number.to_string();
         options.servers.push("127.0.0.1:1".into());
-        let ann = roost_sdk::Roost::open(options).await?;
+        let ann = Roost::open(options).await?;
         ann.send_file(
             BOB.into(),
             Attachment {
@@ -197,12 +199,13 @@ async fn removed_device_keeps_its_chats_until_it_signs_out() -> Result<()> {
     let (fixture, ann, _bob) = Fixture::start(&format!("[app]\njwks = {:?}", keys.path())).await?;
     deliver(&ann, BOB, "before").await?;
     let tablet = fixture.link(&ann, "tablet").await?;
-    tablet.remove_device(1).await?;
+    tablet.remove_device(1, None).await?;
     until(&ann, "the end", async || {
         Ok(matches!(ann.connection(), ConnectionState::Ended { .. }).then_some(()))
     })
     .await?;
     ensure!(ann.send(BOB.into(), "lost".into(), None).await == Err(Error::DeviceRemoved));
+    ensure!(ann.flush(60_000).await == Err(Error::DeviceRemoved));
     ann.link_device(
         ANN.into(),
         tablet.create_link_code().await?.code,
@@ -220,11 +223,23 @@ async fn removed_device_keeps_its_chats_until_it_signs_out() -> Result<()> {
         )
     };
     ensure!(matches!(sign_in().await, Err(Error::Invalid { .. })));
-    ensure!(ann.sign_out().await? && ann.get_chats().await?.is_empty());
+    // A sign-out without a network is finished later, even by a paused client.
+    ann.pause().await?;
+    let offline = Roost::open(Options {
+        servers: vec!["127.0.0.1:1".into()],
+        ..fixture.options(ANN)
+    })
+    .await?;
+    ensure!(!offline.sign_out().await?);
+    drop(offline);
+    ensure!(ann.get_chats(None, None, None).await?.is_empty());
+    ensure!(tablet.list_devices().await?.devices.len() == 2);
+    ensure!(ann.sync(60_000).await == Err(Error::NotSignedIn));
     ensure!(tablet.list_devices().await?.devices.len() == 1);
     let account = sign_in().await?;
     ensure!(sign_in().await?.device == account.device);
     ensure!(ann.to_app_address(account.user) == "user:Ann@example.com" && ann.sync(60_000).await?);
+    ensure!(ann.sign_out().await? && ann.account().await?.is_none());
     fixture.cluster.finish().await
 }
 
@@ -239,7 +254,14 @@ async fn cleared_chat_stays_listed_and_deleted_chat_does_not() -> Result<()> {
     let message = find(&ann, BOB, "file", is_downloaded).await?;
     ann.save_file(message.clone(), path.clone()).await?;
     ensure!(std::fs::read(path)? == bytes);
-    let is_listed = async || anyhow::Ok(ann.get_chats().await?.iter().any(|chat| chat.id == BOB));
+    let is_listed = async || {
+        anyhow::Ok(
+            ann.get_chats(None, None, None)
+                .await?
+                .iter()
+                .any(|chat| chat.id == BOB),
+        )
+    };
     ann.clear_chat(BOB.into()).await?;
     ensure!(texts(&ann, BOB).await?.is_empty() && is_listed().await?);
     ensure!(ann.get_file(message).await?.is_none());
@@ -257,14 +279,27 @@ async fn invites_and_account_management_work() -> Result<()> {
     let group = ann.create_group("Hiking".into(), Vec::new()).await?.id;
     bob.join_group(group.clone(), ann.create_group_invite(group.clone()).await?)
         .await?;
-    ensure!(ann.get_group(group).await?.members.len() == 2);
+    ensure!(bob.get_group(group.clone()).await?.members.len() == 2);
+    until(&ann, "the new member", async || {
+        Ok((ann.get_group(group.clone()).await?.members.len() == 2).then_some(()))
+    })
+    .await?;
+
+    // A call also tells a device that it must delete its data.
+    let tablet = fixture.link(&ann, "tablet").await?;
+    tablet.pause().await?;
+    let number = tablet.account().await?.unwrap_or_default().device;
+    ann.remove_device(number, Some(true)).await?;
+    ensure!(tablet.list_devices().await == Err(Error::DeviceRemoved));
+    ensure!(tablet.account().await?.is_none());
+
     bob.rename_device("My-phone".into(), "Old phone".into())
         .await?;
     bob.set_registration_lock("123456".into(), None).await?;
     let list = bob.list_devices().await?;
     ensure!(list.has_registration_lock && list.devices[0].name == "Old-phone");
     bob.delete_account(Some("123456".into())).await?;
-    ensure!(bob.account().await?.is_none() && bob.get_chats().await?.is_empty());
+    ensure!(bob.account().await?.is_none() && bob.get_chats(None, None, None).await?.is_empty());
     ensure!(ann.find_contacts(vec![BOB.into()], None).await?.is_empty());
     fixture.cluster.finish().await
 }

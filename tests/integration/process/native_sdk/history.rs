@@ -91,7 +91,7 @@ async fn start_with_chats() -> Result<(Fixture, Roost)> {
 async fn describe(roost: &Roost) -> Result<Vec<Value>> {
     let mut items = Vec::new();
     for chat in roost
-        .get_chats()
+        .get_chats(None, None, None)
         .await?
         .into_iter()
         .filter(|chat| chat.id != roost_sdk::SYSTEM_CHAT)
@@ -104,11 +104,13 @@ async fn describe(roost: &Roost) -> Result<Vec<Value>> {
         ]));
         for mut message in messages(roost, &chat.id).await? {
             let file = roost.get_file(message.clone()).await?;
-            (message.sort_key, message.is_imported) = (0, false);
+            (message.local_id, message.is_imported) = (0, false);
+            // The rest of the key is the local id.
+            message.sort_key.truncate(36);
             message
                 .reply
                 .iter_mut()
-                .for_each(|quote| quote.sort_key = None);
+                .for_each(|quote| quote.local_id = None);
             items.push(json!([
                 message,
                 file.map(|file| xxhash_rust::xxh3::xxh3_64(&file.bytes))

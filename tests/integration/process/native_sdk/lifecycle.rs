@@ -22,21 +22,28 @@ async fn outbox_survives_restarts_without_duplicates() -> Result<()> {
     for text in &sent {
         ann.send(BOB.into(), text.clone(), None).await?;
     }
+    ensure!(!ann.flush(0).await?);
     // The copy is the store of a process that is killed before it stores any response.
     std::fs::copy(fixture.path(ANN), fixture.path("copy"))?;
     for name in [ANN, "copy"] {
         let ann = fixture.open(name).await?;
+        ensure!(ann.flush(60_000).await?);
         find(&ann, BOB, "99", is_delivered).await?;
         ensure!(messages(&ann, BOB).await?.iter().all(is_delivered));
     }
     ensure!(texts(&bob, ANN).await? == sent);
     let received = messages(&bob, ANN).await?;
     ensure!(
-        bob.get_messages(ANN.into(), 2, Some(received[5].sort_key))
+        bob.get_messages(ANN.into(), 2, Some(received[5].sort_key.clone()))
             .await?
             == received[3..5]
     );
-    ensure!(bob.get_chats().await?[0].last_message.as_ref() == received.last());
+    ensure!(
+        bob.get_chats(None, None, None).await?[0]
+            .last_message
+            .as_ref()
+            == received.last()
+    );
     fixture.cluster.finish().await
 }
 
@@ -67,7 +74,8 @@ async fn second_client_fetches_a_push_and_never_displaces_the_app() -> Result<()
     let result = extension.sync_notifications(60_000).await?;
     ensure!(result.is_complete && extension.connection() == ConnectionState::Paused);
     ensure!(
-        result.badge_count == 3 && result.notifications[0].title == "Ann",
+        result.badge_count == 3
+            && result.notifications[0].title == format!("\u{200e}{ANN} ~\u{2068}Ann\u{2069}"),
         "{result:?}"
     );
     ensure!(texts(&extension, ANN).await? == ["a", "b", "c"]);

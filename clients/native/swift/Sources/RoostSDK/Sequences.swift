@@ -19,12 +19,23 @@ extension Roost {
                         let value = try await query(self)
                         if value != previous { output.yield(value) }
                         previous = value
-                    } while await events.next() != nil
+                    } while await events.waitForChange()
                     output.finish()
                 } catch {
                     output.finish(throwing: error)
                 }
             }
         }
+    }
+}
+
+extension EventStream {
+    /// Returns false once the stream has ended. A `changed` event precedes each batch of messages.
+    fileprivate func waitForChange() async -> Bool {
+        while let event = await next() {
+            if case .message = event { continue }
+            return true
+        }
+        return false
     }
 }

@@ -1,1 +1,0 @@
-CREATE INDEX unread_chats ON chats (id) WHERE data ->> 'unread' > 0;
