@@ -13,6 +13,7 @@ import { buildConsole } from './build_console.mjs'
 import { buildElement } from './build_element.mjs'
 
 const SDK = 'clients/typescript'
+const APP = 'web/src/main.tsx'
 /** Size budget for the first visit: the page, the service worker and all precached files. */
 const FIRST_LOAD_BYTES_MAX = 200_000
 /** Chunks that are not precached, because few visits need them. */
@@ -39,11 +40,31 @@ const moduleOptions = {
   logLevel: 'warning',
   define,
 }
+/**
+ * Makes each lazily loaded module import the app, so that all other code ends up in one chunk.
+ * esbuild would otherwise split it by the modules that share it, which compresses 8 KB worse.
+ */
+const oneSharedChunk = {
+  name: 'one-shared-chunk',
+  setup(build) {
+    const lazyPaths = new Set()
+    build.onResolve({ filter: /^\./ }, async ({ kind, path, resolveDir }) => {
+      if (kind === 'dynamic-import')
+        lazyPaths.add((await build.resolve(path, { kind: 'import-statement', resolveDir })).path)
+    })
+    build.onLoad({ filter: /\.tsx?$/ }, ({ path }) => {
+      if (!lazyPaths.has(path)) return
+      const contents = `${readFileSync(path)}\nimport ${JSON.stringify(resolve(APP))}`
+      return { contents, loader: 'default' }
+    })
+  },
+}
 await build({
-  entryPoints: { main: 'web/src/main.tsx' },
+  entryPoints: { main: APP },
   outdir,
   ...moduleOptions,
   splitting: true,
+  plugins: [oneSharedChunk],
 })
 await build({
   entryPoints: { main: 'web/src/style/main.css' },
@@ -88,6 +109,8 @@ await build({
   entryPoints: modulesToBundle,
   outdir: `${SDK}/dist`,
   allowOverwrite: true,
+  // A second copy of the error classes would fail `instanceof`.
+  external: ['./core/errors.js'],
   bundle: true,
   format: 'esm',
   logLevel: 'warning',

@@ -221,7 +221,8 @@ export class TestUser {
   async sendText(text) {
     await this.page.locator('textarea').click()
     await this.page.keyboard.sendCharacter(text)
-    await (this.page.viewport().hasTouch ? this.press('Send') : this.page.keyboard.press('Enter'))
+    if (this.page.viewport().hasTouch) await this.page.locator('.composer [type=submit]').click()
+    else await this.page.keyboard.press('Enter')
     await this.until(
       (text) =>
         [...document.querySelectorAll('.outgoing .bubble')].some((bubble) =>
@@ -245,13 +246,13 @@ export class TestUser {
     if (item) await this.page.locator(`dialog ::-p-aria([name="${item}"])`).click()
   }
 
-  /** Sends a file with a caption and waits until both appear in the chat. */
-  async attach(file, caption) {
+  /** Sends a file, or an array of them, with a caption, and waits until that appears in the chat. */
+  async attach(files, caption) {
     const [chooser] = await Promise.all([
       this.page.waitForFileChooser(),
       this.press('Attach photos or files'),
     ])
-    await chooser.accept([file])
+    await chooser.accept([files].flat())
     await this.sendText(caption)
   }
 

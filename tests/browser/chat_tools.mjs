@@ -72,7 +72,20 @@ async function gestures(ann, bob) {
   await ann.press('Nature')
   await ann.review('reactions')
   await ann.press('🦉')
-  await bob.page.waitForSelector('[aria-label="🦉 1"]')
+  await bob.page.waitForSelector(`.reactions [aria-label^="🦉 from +49"]`)
+}
+
+/** An action that fails is reported until the user dismisses it. */
+async function failedAction(ann) {
+  await ann.page.evaluate(() => {
+    navigator.clipboard.writeText = () => Promise.reject(new DOMException('', 'NotAllowedError'))
+  })
+  await rightClick(ann, bubble('First walk'))
+  await ann.press('Copy')
+  await ann.page.waitForSelector('.alert[role=alert] ::-p-text(The browser did not allow it)')
+  await ann.review('alert')
+  await ann.press('Dismiss')
+  await ann.page.waitForSelector('.alert', { hidden: true })
 }
 
 async function search(ann) {
@@ -170,6 +183,7 @@ await runTest(async () => {
     notificationOffer,
     formatting,
     gestures,
+    failedAction,
     search,
     selection,
     soundAndMute,

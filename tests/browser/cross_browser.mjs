@@ -16,7 +16,6 @@ import { getText, open } from 'roost-sdk-js/node'
 import { launch } from './browser_driver.mjs'
 
 const [, , url, ANN, BOB, engine] = process.argv
-const GROUP = 'group.surprise'
 const lines = createInterface({ input: process.stdin })[Symbol.asyncIterator]()
 const nextPin = async () => (await lines.next()).value.split(' ')[1]
 
@@ -125,7 +124,7 @@ function png(width, height, isAnimated = false) {
 
 async function signUp() {
   await bob.signUp(await bob.requestPin(BOB), await nextPin(), 'script')
-  await bob.accounts.setProfile({ name: 'Roost Support' })
+  await bob.setProfile({ name: 'Roost Support' })
   await ann.goto(url)
   await press('No, this is my first device')
   await fill('input[type=tel]', ANN)
@@ -137,15 +136,15 @@ async function signUp() {
 }
 
 async function groupRequest() {
-  await bob.accounts.createGroup({ group: GROUP, name: 'Prize draw', members: [ANN] })
-  await bob.send(GROUP, {
+  const { id: group } = await bob.createGroup('Prize draw', [ANN])
+  await bob.send(group, {
     type: 'file',
     name: 'a.png',
     content: new Blob([png(300, 200)], { type: 'image/png' }),
     text: 'You won',
   })
   await waitForText('You won')
-  await navigate(`#chat/${GROUP}`)
+  await navigate(`#chat/${group}`)
   await waitForText('who is not in your contacts added you')
   await inPage(() =>
     /^\W*\+49 151 .* ~\W*Roost Support/.test(document.querySelector('.author')?.innerText),
@@ -154,7 +153,7 @@ async function groupRequest() {
   await takeScreenshot('request')
   await until(
     'delivery',
-    async () => (await waitForBobMessage('You won', GROUP)).status.type === 'delivered',
+    async () => (await waitForBobMessage('You won', group)).status.type === 'delivered',
   )
   await press('Leave')
   await inPage(() => location.hash === '')
@@ -240,12 +239,12 @@ async function hostileContent() {
       return createObjectUrl(blob)
     }
   })
-  await bob.accounts.subscribe({ user: ANN, action: 1 })
+  await bob.subscribeToPresence(ANN)
   await until(
     'the presence request from Ann',
-    async () => (await bob.getChat(ANN)).profile?.isPendingIn,
+    async () => (await bob.getChat(ANN)).profile.isPendingIn,
   )
-  await bob.accounts.subscribe({ user: ANN, action: 2 })
+  await bob.setPresenceShared(ANN, true)
   await until('Ann to appear online', async () => {
     bob.requestPresence(ANN)
     await sleep(200)
@@ -332,17 +331,36 @@ async function viewer() {
   await ann.reload()
 }
 
+/** Photos form a grid in each engine, and each of them keeps its own row. */
+async function album() {
+  await navigate(`#chat/${BOB}`)
+  for (const text of ['', '', 'Three photos'])
+    await bob.sendFile(ANN, {
+      content: new Blob([png(90, 60)], { type: 'image/png' }),
+      name: 'a.png',
+      text,
+    })
+  await waitForText('Three photos')
+  const [wide, left, right] = await inPage(() => {
+    const frames = [...document.querySelectorAll('li.tile .image-frame')]
+    return frames.length === 3 && frames.map((frame) => frame.getBoundingClientRect().toJSON())
+  })
+  const offsets = [left.top - right.top, left.left - wide.left, right.right - wide.right]
+  assert.ok(offsets.every((px) => Math.abs(px) < 1) && wide.bottom < left.top, `${offsets}`)
+  await takeScreenshot('album')
+}
+
 async function deletion() {
   await navigate(`#chat/${BOB}`)
   await bob.send(ANN, 'Door code 4711')
   const doorCodeMessage = await until('the server to accept the message', async () =>
     [await waitForBobMessage('Door code 4711')].find(({ messageRef }) => messageRef),
   )
-  await bob.send(ANN, { type: 'text', text: 'As I said', replyTo: doorCodeMessage })
+  await bob.send(ANN, 'As I said', doorCodeMessage)
   await waitForText('As I said')
   await fill('input[type=search]', 'door')
   await waitForSelector('.chat-list mark')
-  await bob.send(ANN, { type: 'deletion', target: doorCodeMessage })
+  await bob.deleteForEveryone(doorCodeMessage)
   await inPage(() => !document.body.textContent.includes('4711'))
   await fill('input[type=search]', '')
 }
@@ -440,7 +458,7 @@ async function renameBlockAndArchive() {
   await bob.send(ANN, 'Still there?')
   await waitForSelector('.chat-item.archive-link .badge')
   await navigate('#archive')
-  await bob.accounts.setProfile({ name: 'Bob' })
+  await bob.setProfile({ name: 'Bob' })
   await inPage(() =>
     [...document.querySelectorAll('.chat-item .name')].some(
       ({ textContent }) => textContent === 'Bob',
@@ -457,19 +475,18 @@ async function renameBlockAndArchive() {
 }
 
 async function forwardTargets() {
-  const group = 'group.announcements'
-  await bob.accounts.createGroup({ group, name: 'Announcements', members: [ANN] })
+  const { id: group } = await bob.createGroup('Announcements', [ANN])
   await bob.send(group, 'Opening hours')
   await navigate(`#chat/${group}`)
   await waitForText('Opening hours')
-  const sortKey = await inPage(() => document.querySelector('li[data-sort-key]')?.dataset.sortKey)
-  await navigate(`#forward/${group}/${sortKey}`)
+  const localId = await inPage(() => document.querySelector('li[data-local-id]')?.dataset.localId)
+  await navigate(`#forward/${group}/${localId}`)
   const isOffered = (expected) => {
     const names = [...document.querySelectorAll('label.row b')].map((name) => name.textContent)
     return names.length > 0 && names.includes('Announcements') === expected
   }
   await inPage(isOffered, true)
-  await bob.accounts.changeGroup({ group, onlyAdminsPost: true })
+  await bob.changeGroup(group, { onlyAdminsPost: true })
   await inPage(isOffered, false)
 }
 
@@ -480,9 +497,9 @@ async function signInAgain() {
   )
   const laptop = await open(path.join(directory, 'laptop.db'), [url])
   await laptop.linkDevice(ANN.replace('+49', '0'), code, 'laptop', 'DE')
-  const { devices } = await laptop.accounts.listDevices({})
-  await laptop.accounts.removeDevice({ name: devices.find(({ isCaller }) => !isCaller).name })
-  const { code: secondCode } = await laptop.accounts.createLinkCode({})
+  const { devices } = await laptop.listDevices()
+  await laptop.removeDevice(devices.find(({ isCurrent }) => !isCurrent).number)
+  const { code: secondCode } = await laptop.createLinkCode()
   laptop.close()
   await navigate(`#chat/${BOB}`)
   await waitForText('Sign in to send messages')
@@ -513,6 +530,7 @@ try {
     hostileContent,
     layout,
     viewer,
+    album,
     deletion,
     renameBlockAndArchive,
     signInAgain,

@@ -32,7 +32,14 @@ await runTest(async () => {
   // A reaction, a reply, an edit and a deletion. The edit survives a reload, and the draft is
   // restored after it.
   await bob.selectFromMenu('Welcome', '👍')
-  await ann.waitForText('👍')
+  // Pressing a reaction lists who reacted, and does not add one.
+  await ann.page.locator('.reactions [aria-label^="👍 from"][aria-label*="Bob"]').click()
+  await ann.page.waitForSelector('dialog .row ::-p-text(Bob)')
+  await ann.review('who-reacted')
+  await ann.press('Close')
+  await bob.press('👍 from you')
+  await bob.press('Remove my reaction')
+  await ann.page.waitForSelector('.reactions', { hidden: true })
   await ann.selectFromMenu('Who wants one?', 'Reply')
   await ann.sendText('Me')
   await ann.waitForStatus('Me', 'Read')
@@ -53,6 +60,10 @@ await runTest(async () => {
   await bob.expectTranscript(['Welcome, Bob', 'Who wants one?', 'Me', 'This message was deleted'])
   await ann.checkAccessibility()
 
+  await bob.selectFromMenu('Who wants one?', 'Edit')
+  await bob.sendText(' Anyone?')
+  await ann.waitForText('Who wants one? Anyone?')
+
   // The owner deletes a member's message.
   await ann.selectFromMenu('Who wants one?', 'Delete')
   await ann.press('Delete for everyone')
@@ -64,7 +75,19 @@ await runTest(async () => {
     'This message was deleted',
   ])
 
+  // Each photo of an album has its own menu.
+  await bob.attach([photo, photo], 'Two more')
+  await ann.page.locator('.tile:not(.end)').click({ button: 'right' })
+  await ann.press('❤️')
+  await bob.page.waitForSelector('.tile:not(.end) .reactions')
+  assert.equal((await bob.page.$$('.tile .tick')).length, 2)
+  await ann.review('album')
+
+  // The members are in the store.
+  await bob.page.setOfflineMode(true)
   await bob.press('Group info')
+  await bob.waitForText('2 members')
+  await bob.page.setOfflineMode(false)
   await bob.press('Leave group')
   await bob.press('Leave')
   await ann.waitForText('Bob left')
@@ -80,4 +103,17 @@ await runTest(async () => {
   await bob.page.goto(link)
   await bob.press('Join group')
   await ann.waitForText('Bob joined')
+
+  // A queued reaction that the server rejects is reported until Bob dismisses it.
+  await bob.page.setOfflineMode(true)
+  await bob.page.reload()
+  await bob.selectFromMenu('Two more', '👍')
+  await ann.page.locator('.details button.row ::-p-text(Bob)').click()
+  await ann.press('Remove from group')
+  await ann.waitForText('You removed')
+  await bob.page.setOfflineMode(false)
+  await bob.waitForText('Your reaction was not sent')
+  await bob.page.reload()
+  await bob.press('Dismiss')
+  await bob.page.waitForSelector('.alert', { hidden: true })
 })

@@ -17,41 +17,35 @@ const PASSPHRASE = 'wrens roost in hedges'
 /** Writes an old chat into the store. Its file needs more parts than can wait on the server. */
 function seedChat({ page, phone }) {
   const seed = async (me, chat, count) => {
-    const request = indexedDB.open('roost')
-    await new Promise((resolve) => (request.onsuccess = resolve))
-    const tx = request.result.transaction(['messages', 'chats', 'files'], 'readwrite')
+    const roost = await (await import('/client.js')).open()
     const bytes = new Uint8Array(18 << 20).map((_, index) => index % 251)
     const file = { id: 'old', name: 'old.bin', sizeBytes: bytes.length, isDownloaded: true }
     const timestampMs = Date.now() - 86_400_000
-    for (let seq = 1; seq <= count; seq++) {
-      const isOwn = seq % 2 === 0
-      tx.objectStore('messages').put({
-        chat,
-        sortKey: seq,
-        id: `old-${seq}`,
-        author: isOwn ? me : chat,
-        isOwn,
-        timestampMs,
-        messageRef: { incarnation: 1, seq },
-        status: isOwn ? { type: 'delivered' } : undefined,
-        content: {
-          type: seq === 1 ? 'file' : 'text',
-          text: `Old message ${seq}`,
-          file: seq === 1 ? file : undefined,
-        },
-      })
-    }
-    tx.objectStore('files').put({ chat, sortKey: 1, bytes })
-    tx.objectStore('chats').put({
-      id: chat,
-      timestampMs,
-      lastSortKey: count,
-      unread: 0,
-      isPinned: true,
-      state: { pinned: { isSet: true, changedMs: timestampMs } },
+    await roost.context.store.write(async (tx) => {
+      for (let seq = 1; seq <= count; seq++) {
+        const isOwn = seq % 2 === 0
+        tx.put('messages', {
+          chat,
+          localId: seq,
+          id: `old-${seq}`,
+          author: isOwn ? me : chat,
+          isOwn,
+          timestampMs,
+          messageRef: { incarnation: 1, seq },
+          order: { incarnation: 0, seq },
+          status: isOwn ? { type: 'delivered' } : undefined,
+          content: {
+            type: seq === 1 ? 'file' : 'text',
+            text: `Old message ${seq}`,
+            file: seq === 1 ? file : undefined,
+          },
+        })
+      }
+      tx.put('files', { chat, localId: 1, bytes })
+      const state = { pinned: { isSet: true, changedMs: timestampMs } }
+      tx.put('chats', { id: chat, timestampMs, localIdMax: count, state })
     })
-    await new Promise((resolve) => (tx.oncomplete = resolve))
-    request.result.close()
+    roost.close()
   }
   return page.evaluate(seed, phone, OLD_FRIEND, MESSAGES)
 }
@@ -64,13 +58,17 @@ function readStore({ page }) {
     const database = await result(indexedDB.open('roost'))
     const rows = (table) => result(database.transaction(table).objectStore(table).getAll())
     const messages = (await rows('messages')).filter(({ chat }) => chat !== '~roost')
+    messages.sort((a, b) => (a.chat + a.sortKey < b.chat + b.sortKey ? -1 : 1))
     const files = []
     for (const { bytes } of await rows('files'))
       files.push(new Uint8Array(await crypto.subtle.digest('SHA-256', bytes)).join())
     const link = (await rows('metadata')).find(({ name }) => name === 'linkSecret')
     database.close()
     return {
-      chats: { messages: messages.map(({ id, content }) => `${id} ${content.text}`), files },
+      chats: {
+        messages: messages.map(({ id, content }) => `${id} ${content.text}`),
+        files: files.sort(),
+      },
       linkSecret: [...(link?.value.secret ?? [])],
     }
   })

@@ -11,20 +11,21 @@ import { getText, open } from 'roost-sdk-js/node'
 const [, , url, store, ann, bob, code, secret, archive, passphrase] = process.argv
 const roost = await open(store, [url])
 await roost.linkDevice(ann, code, 'web')
-const history = await roost.history()
 
 async function waitForTransfer(role, state) {
   for (let attempt = 0; attempt < 1200; attempt++) {
     const transfers = await roost.getHistoryTransfers()
-    const transfer = transfers.find((each) => each.role === role && each.state === state)
+    const transfer = transfers.find(
+      (each) => each.isSender === (role === 'sender') && each.state === state,
+    )
     if (transfer) return transfer
     await setTimeout(50)
   }
   assert.fail(`the ${role} did not reach the state ${state}`)
 }
 
-if (archive) await history.importFile(new Blob([readFileSync(archive)]), passphrase)
-else await history.request(secret).then(() => waitForTransfer('receiver', 'done'))
+if (archive) await roost.importHistory(new Blob([readFileSync(archive)]), passphrase)
+else await roost.requestHistory(secret).then(() => waitForTransfer('receiver', 'done'))
 
 const messages = await roost.getMessages(bob, 10)
 assert.deepEqual(
@@ -33,12 +34,12 @@ assert.deepEqual(
 )
 assert.deepEqual([messages[0].reactions, messages[2].reply.text], [{ [bob]: '👍' }, 'edited'])
 
-if (archive) writeFileSync(archive, await (await history.exportFile(passphrase)).bytes())
+if (archive) writeFileSync(archive, await (await roost.exportHistory(passphrase)).bytes())
 else {
-  await history.approve((await waitForTransfer('sender', 'requested')).id)
+  await roost.approveHistory((await waitForTransfer('sender', 'requested')).id)
   const { id, digits } = await waitForTransfer('sender', 'verifying')
   console.log(digits)
-  await history.confirm(id)
+  await roost.confirmHistory(id)
   await waitForTransfer('sender', 'done')
 }
 roost.close()

@@ -1,4 +1,4 @@
-// Tests push notifications for a message that arrives while the app is closed.
+// Tests that notifications mirror what is unread, while the app is hidden and while it is closed.
 // Usage: push_notifications.mjs URL PHONE PHONE
 //
 // The push message is injected through DevTools instead of the browser vendor's push service.
@@ -25,6 +25,42 @@ async function waitForNotification(page, { isSilent }) {
   return (await page.waitForFunction(poll, { polling: 10 }, isSilent)).jsonValue()
 }
 
+/** A new message alerts, an edit does not, and a deletion closes the notification. */
+async function hiddenTab(ann, bob) {
+  await ann.page.evaluate(() => {
+    location.hash = ''
+    Object.defineProperty(document, 'hidden', { value: true })
+    const show = ServiceWorkerRegistration.prototype.showNotification
+    window.shown = []
+    ServiceWorkerRegistration.prototype.showNotification = function (title, options) {
+      window.shown.push([options.body, options.renotify])
+      return show.call(this, title, options)
+    }
+  })
+  const waitForCount = (count) => ann.until((count) => window.shown.length >= count, count)
+  await bob.sendText('Lunch')
+  await waitForCount(1)
+  await bob.selectFromMenu('Lunch', 'Edit')
+  await bob.sendText('?')
+  await waitForCount(2)
+  await bob.sendText('Hurry')
+  await waitForCount(3)
+  assert.deepEqual(await ann.page.evaluate(() => window.shown), [
+    ['Lunch', true],
+    ['Lunch?', false],
+    ['Hurry\nLunch?', true],
+  ])
+  for (const text of ['Lunch?', 'Hurry']) {
+    await bob.selectFromMenu(text, 'Delete')
+    await bob.press('Delete for everyone')
+  }
+  await ann.until(async () => {
+    const registration = await navigator.serviceWorker.getRegistration('push/')
+    const list = () => registration.getNotifications()
+    return (await navigator.locks.request('roost-notifications', list)).length === 0
+  })
+}
+
 await runTest(async () => {
   const [ann, bob] = await signUpAnnAndBob()
   await bob.startChat(ann.phone)
@@ -47,6 +83,7 @@ await runTest(async () => {
     [],
   )
   await ann.page.evaluate(() => navigator.serviceWorker.ready.then(() => {}))
+  await hiddenTab(ann, bob)
 
   // Observe the notifications from another page of the same browser.
   const observer = await context.newPage()
@@ -78,5 +115,5 @@ await runTest(async () => {
   await bob.waitForStatus('Muted', 'Sent')
   await session.send('ServiceWorker.deliverPushMessage', { origin, registrationId, data: '' })
   await bob.waitForStatus('Muted', 'Delivered')
-  assert.doesNotMatch((await waitForNotification(observer, { isSilent: true })).join(), /Muted/)
+  assert.deepEqual(await waitForNotification(observer, { isSilent: true }), ['Roost: New messages'])
 })

@@ -38,7 +38,7 @@ class Device {
   async send(...drafts) {
     for (const draft of drafts) {
       await this.roost.send(this.chat, draft)
-      await this.until('an empty outbox', async () => (await this.roost.pendingCount()) === 0)
+      assert.ok(await this.roost.flush(TIMEOUT_MS), `${this.user} timed out sending`)
     }
   }
 

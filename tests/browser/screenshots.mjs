@@ -26,7 +26,7 @@ async function takeScreenshot(user, file) {
 async function createUser(name, number, screen) {
   const user = await TestUser.launch(name, `+49151000000${number}`, url, screen)
   if (screen === SCREENS.phone) await takeScreenshot(user, 'chat-start')
-  await user.page.evaluate(() => localStorage.setItem('roost-notifications-offered', Date.now()))
+  await user.page.evaluate(() => localStorage.setItem('roost:notifications-offered', Date.now()))
   await user.signUp(undefined, () => user.waitForText('Your PIN is').then(() => ''))
   await user.setName(name)
   return user

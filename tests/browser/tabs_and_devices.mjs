@@ -101,14 +101,30 @@ async function signOut(laptop, ann) {
   const otherTab = await laptop.openTab()
   await otherTab.press('Sign out')
   await otherTab.waitForText('the only copy')
+  const reloads = [otherTab, laptop].map(({ page }) => page.waitForNavigation())
   await otherTab.press('Delete chats and sign out')
+  await Promise.all(reloads)
   for (const tab of [otherTab, laptop]) await tab.waitForText('Do you use Roost on another device?')
   await otherTab.until(isErased)
   await ann.waitForText('was removed')
 }
 
+/** Ann removes a browser that she has left signed in, and has its chats deleted. */
+async function wipe(ann) {
+  const shared = await TestUser.link(ann, url)
+  await shared.page.evaluate(() => localStorage.setItem('roost:draft +4915100000002', 'Private'))
+  for (const label of ['Settings and account', 'Devices']) await ann.press(label)
+  await ann.page.locator('[aria-label=Devices] button.row').click()
+  await ann.review('remove-device')
+  await Promise.all([shared.page.waitForNavigation(), ann.press('Remove and delete its chats')])
+  await shared.waitForText('Do you use Roost on another device?')
+  await shared.until(isErased)
+  await ann.page.goto(`${url}/#`)
+}
+
 /** Whether this browser stores nothing but the node URLs. */
 async function isErased() {
+  if (localStorage.length + sessionStorage.length > 0) return false
   const resultOf = (request) =>
     new Promise((resolve) => (request.onsuccess = () => resolve(request.result)))
   const database = await resultOf(indexedDB.open('roost'))
@@ -132,6 +148,7 @@ await runTest(async () => {
   await backButton(bob)
   await twoTabs(ann, bob)
   await signOut(await secondDevice(ann, bob), ann)
+  await wipe(ann)
   await ann.openChat('the last one')
   for (const user of [ann, bob]) await user.expectTranscript(transcript)
 

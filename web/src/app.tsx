@@ -1,12 +1,14 @@
 /** Root component: onboarding for a new device, or the main layout. */
 
-import { lazy, type ReactNode, Suspense, useEffect, useState, useSyncExternalStore } from 'react'
+import { lazy, type ReactElement, type ReactNode, Suspense, useEffect, useState } from 'react'
 import { ChatList } from './chat_list/chat_list'
+import { Alerts } from './components/alerts'
 import { Brand } from './components/icon'
 import { onDemand } from './components/on_demand'
 import { PrivacyNotice } from './components/privacy_notice'
 import { Conversation } from './conversation/conversation'
-import { CanReportContext, useChats, useConnection, useQuery, useRoost, useTyping } from './hooks'
+import { MentionChatContext } from './conversation/formatted_text'
+import { useAccount, useConnection, useQuery, useTyping } from './hooks'
 import { startOfDay, strings } from './i18n'
 import { PlaybackProvider } from './media/playback'
 import { NameStep, Onboarding } from './onboarding/onboarding'
@@ -37,30 +39,22 @@ const PANELS = {
 }
 
 export function App(): ReactNode {
-  const roost = useRoost()
-  const account = useSyncExternalStore(
-    (onChange) => roost.subscribe((event) => event.type === 'account' && onChange()),
-    () => roost.account,
-  )
-  useConnection()
-  const isSigningIn = useRoute().type === 'signIn' && roost.isRemoved
+  const account = useAccount()
+  const isSigningIn = useRoute().type === 'signIn' && account?.isRemoved
   const [needsName, setNeedsName] = useState(false)
   if (!account || isSigningIn) return <Onboarding onMethod={setNeedsName} />
   return needsName ? <NameStep onDone={() => setNeedsName(false)} /> : <MainLayout />
 }
 
 export function MainLayout(): ReactNode {
-  const canReport = useQuery(
-    'can report',
-    (roost) => roost.canReport(),
-    ({ type }) => type === 'connection',
-  )
+  const route = useRoute()
   return (
-    <CanReportContext value={canReport ?? false}>
-      <PlaybackProvider>
+    <PlaybackProvider>
+      <MentionChatContext value={'chat' in route ? route.chat : ''}>
         <Panes />
-      </PlaybackProvider>
-    </CanReportContext>
+      </MentionChatContext>
+      <Alerts />
+    </PlaybackProvider>
   )
 }
 
@@ -69,7 +63,7 @@ function Panes(): ReactNode {
   usePresence()
   const typing = useTyping()
   const chat = 'chat' in route ? route.chat : undefined
-  useDayRollover()
+  const today = useToday()
   const details = detailsPanel(route)
   return (
     <div
@@ -89,6 +83,7 @@ function Panes(): ReactNode {
             current={chat}
             isArchive={route.type === 'chats' && route.isArchive}
             typing={typing}
+            today={today}
           />
         )}
         <HistoryTransfers />
@@ -98,7 +93,7 @@ function Panes(): ReactNode {
           <Conversation
             key={chat}
             chat={chat}
-            focusSortKey={route.type === 'chat' ? route.focusSortKey : undefined}
+            focusId={route.type === 'chat' ? route.focusId : undefined}
             typing={typing.get(chat)}
           />
         ) : (
@@ -116,7 +111,7 @@ function Panes(): ReactNode {
       </main>
       {details && <aside className="details">{details}</aside>}
       <Suspense>
-        {route.type === 'image' && <Viewer chat={route.chat} sortKey={route.sortKey} />}
+        {route.type === 'image' && <Viewer chat={route.chat} localId={route.localId} />}
       </Suspense>
     </div>
   )
@@ -124,7 +119,7 @@ function Panes(): ReactNode {
 
 /** Returns the panel that replaces the chat list, if any. */
 function sidebarPanel(route: Route): ReactNode {
-  if (route.type === 'forward') return <ForwardPanel chat={route.chat} sortKeys={route.sortKeys} />
+  if (route.type === 'forward') return <ForwardPanel chat={route.chat} localIds={route.localIds} />
   if (route.type === 'join')
     return <JoinGroup group={route.group} code={route.code} name={route.name} />
   const PanelComponent = route.type === 'panel' ? PANELS[route.panel] : undefined
@@ -138,17 +133,17 @@ function sidebarPanel(route: Route): ReactNode {
 }
 
 /** Returns the panel shown next to the conversation, if any. */
-function detailsPanel(route: Route): ReactNode {
+function detailsPanel(route: Route): ReactElement | false {
   if (route.type === 'report')
     return (
       <ReportPanel
-        key={`${route.chat}/${route.sortKey}`}
+        key={`${route.chat}/${route.localId}`}
         chat={route.chat}
-        sortKey={route.sortKey}
+        localId={route.localId}
       />
     )
   if (route.type === 'info') return <ChatInfo key={route.chat} chat={route.chat} />
-  return route.type === 'receipts' && <GroupReceipts chat={route.chat} sortKey={route.sortKey} />
+  return route.type === 'receipts' && <GroupReceipts chat={route.chat} localId={route.localId} />
 }
 
 function HistoryTransfers(): ReactNode {
@@ -169,9 +164,13 @@ function HistoryTransfers(): ReactNode {
   )
 }
 
-/** Shows the number of unread chats in the tab title. */
+/** Shows the number of unread messages in the tab title. */
 function DocumentTitle(): ReactNode {
-  const count = useChats()?.filter(({ unread, isMuted }) => unread > 0 && !isMuted).length
+  const count = useQuery(
+    'unread',
+    (roost) => roost.getUnreadCount(),
+    ({ type }) => type === 'changed',
+  )
   useEffect(() => {
     document.title = count ? `(${count}) Roost` : 'Roost'
   }, [count])
@@ -179,10 +178,11 @@ function DocumentTitle(): ReactNode {
 }
 
 /** Re-renders the app when "Today" becomes "Yesterday" or the time zone changes. */
-function useDayRollover(): void {
-  const [, setDay] = useState(startOfDay(Date.now()))
+function useToday(): number {
+  const [day, setDay] = useState(startOfDay(Date.now()))
   useEffect(() => {
     const timer = setInterval(() => setDay(startOfDay(Date.now())), 30_000)
     return () => clearInterval(timer)
   }, [])
+  return day
 }

@@ -16,9 +16,8 @@ declare const BUILD: { id: string; files: Record<string, string>; onDemand: stri
 
 interface WorkerScope {
   skipWaiting(): Promise<void>
-  addEventListener(type: 'message', listener: () => void): void
   addEventListener(
-    type: 'install' | 'activate',
+    type: 'message' | 'install' | 'activate',
     listener: (event: { waitUntil: (promise: Promise<unknown>) => void }) => void,
   ): void
   addEventListener(
@@ -47,7 +46,7 @@ worker.addEventListener('install', (event) => {
   event.waitUntil(caches.open(cacheName).then((cache) => cache.addAll(requests)))
 })
 
-worker.addEventListener('message', () => void worker.skipWaiting())
+worker.addEventListener('message', (event) => event.waitUntil(worker.skipWaiting()))
 
 worker.addEventListener('activate', (event) => {
   const outdatedNames = caches

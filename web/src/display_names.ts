@@ -1,11 +1,10 @@
 /** Display names for users and groups. */
 
 import {
-  type CachedProfile,
-  type ChatView,
   isAppUser,
   isGroup,
   isServiceAccount,
+  type Profile,
   SYSTEM_CHAT,
   toAppId,
 } from 'roost-sdk-js'
@@ -14,62 +13,44 @@ import { strings } from './i18n'
 export const isDirectChat = (id: string): boolean => !isGroup(id) && id !== SYSTEM_CHAT
 
 /**
- * Returns the display name of a user, group or service account. Anyone can choose any name, so
- * non-contacts and users with ambiguous names are shown as their number or id, followed by a tilde
- * and their name.
+ * Returns the SDK's display name, with a formatted number or id in place of the raw address. Anyone
+ * can choose any name, so an ambiguous one follows the number and a tilde.
  */
-export function displayName(id: string, profile: CachedProfile | undefined): string {
+export function displayName(id: string, profile: Profile | undefined): string {
   if (id === SYSTEM_CHAT) return 'Roost'
   if (isGroup(id)) return profile?.name || strings.unnamedGroup
   if (profile?.contactName) return profile.contactName
   if (!profile?.name) return userLabel(id)
   // The bidi isolate keeps a right-to-left name from moving ahead of the number.
-  return canShowNameAlone(id, profile)
-    ? profile.name
-    : `\u200e${userLabel(id)} ~\u2068${profile.name}\u2069`
+  return isAmbiguous(profile) ? `\u200e${userLabel(id)} ~\u2068${profile.name}\u2069` : profile.name
 }
 
 /**
  * Returns the name to use in a sentence: a contact's first name, a stranger's number, or a group's
  * full name.
  */
-export function shortName(id: string, profile: CachedProfile | undefined): string {
+export function shortName(id: string, profile: Profile | undefined): string {
   if (!isDirectChat(id) || isServiceAccount(id) || profile?.contactName)
     return displayName(id, profile)
-  if (!profile?.name || !canShowNameAlone(id, profile)) return userLabel(id)
+  if (!profile?.name || isAmbiguous(profile)) return userLabel(id)
   // Skip titles such as "Dr.".
   return profile.name.split(/\s+/).find((part) => /^\p{L}.*[^.]$/u.test(part)) ?? profile.name
 }
 
-export const isTrusted = (id: string, profile: CachedProfile | undefined): boolean =>
+export const isTrusted = (id: string, profile: Profile | undefined): boolean =>
   isServiceAccount(id) || Boolean(profile?.isContact || profile?.isSubscribed)
-
-/**
- * Whether a name mixes Latin letters with Cyrillic or Greek ones, which can look identical (Unicode
- * TS #39, section 5).
- */
-const mixesScripts = (name: string): boolean =>
-  /\p{sc=Latin}/u.test(name) && /[\p{sc=Cyrillic}\p{sc=Greek}]/u.test(name)
 
 /**
  * Whether this is a service account that is known to exist. The id alone does not prove that,
  * because a link can open a chat with any id.
  */
-export const isOfficial = (id: string, profile: CachedProfile | undefined): boolean =>
+export const isOfficial = (id: string, profile: Partial<Profile> | undefined): boolean =>
   isServiceAccount(id) && Boolean(profile?.name || profile?.hasReceivedMessage)
 
-function canShowNameAlone(id: string, profile: CachedProfile): boolean {
-  const isReserved = [strings.you.toLowerCase(), 'roost'].includes(
-    profile.name.normalize('NFKD').toLowerCase().replace(/\P{L}/gu, ''),
-  )
-  return (
-    isServiceAccount(id) ||
-    (isTrusted(id, profile) &&
-      !profile.isNameAmbiguous &&
-      !isReserved &&
-      !mixesScripts(profile.name))
-  )
-}
+/** The SDK reserves only the English word that stands for this user. */
+const isAmbiguous = ({ name, isNameAmbiguous }: Profile): boolean =>
+  isNameAmbiguous ||
+  name.normalize('NFKD').toLowerCase().replace(/\P{L}/gu, '') === strings.you.toLowerCase()
 
 /** Returns a user's phone number or application user id. */
 export const fullUserLabel = (id: string): string =>
@@ -104,11 +85,11 @@ export function browserName(): string {
 }
 
 /** Whether a chat's name or phone number matches a search query. */
-export function matchesQuery(chat: Pick<ChatView, 'id' | 'profile'>, query: string): boolean {
+export function matchesQuery(profile: Profile, query: string): boolean {
   const digits = query.replace(/\D/g, '').replace(/^0+/, '')
-  const matchesNumber = digits.length > 2 && !/\p{L}/u.test(query) && chat.id.includes(digits)
+  const matchesNumber = digits.length > 2 && !/\p{L}/u.test(query) && profile.id.includes(digits)
   return (
     matchesNumber ||
-    displayName(chat.id, chat.profile).toLocaleLowerCase().includes(query.toLocaleLowerCase())
+    displayName(profile.id, profile).toLocaleLowerCase().includes(query.toLocaleLowerCase())
   )
 }

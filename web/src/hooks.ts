@@ -2,12 +2,14 @@
 
 import { createContext, use, useEffect, useState, useSyncExternalStore } from 'react'
 import {
-  type ChatView,
+  type Account,
+  type Chat,
   type ConnectionState,
+  type Group,
   type GroupRole,
-  isAppUser,
   isGroup,
-  type MessageView,
+  type Message,
+  type Profile,
   type Roost,
   type RoostEvent,
   ServerError,
@@ -33,6 +35,14 @@ export function useConnection(): ConnectionState {
   )
 }
 
+export function useAccount(): Account | undefined {
+  const roost = useRoost()
+  return useSyncExternalStore(
+    (onChange) => roost.subscribe((event) => event.type === 'reload' && onChange()),
+    () => roost.account,
+  )
+}
+
 /**
  * Returns the result of `fetchValue`, which reads from the store or the server. It is refetched
  * after each event that matches `isAffectedBy`, and on reconnect after a failure. `key` identifies
@@ -41,7 +51,7 @@ export function useConnection(): ConnectionState {
 export function useQuery<Value>(
   key: string,
   fetchValue: (roost: Roost, signal: AbortSignal) => Promise<Value>,
-  isAffectedBy: (event: RoostEvent) => boolean = (event) => event.type === 'changed',
+  isAffectedBy: (event: RoostEvent) => boolean = () => false,
 ): Value | undefined {
   const roost = useRoost()
   const [result, setResult] = useState<{ key: string; value: Value }>()
@@ -51,9 +61,7 @@ export function useQuery<Value>(
     let isFetching = false
     let isStale = false
     let hasFailed = false
-    const load = async (): Promise<void> => {
-      isStale = true
-      if (isFetching) return
+    const fetchUntilFresh = async (): Promise<void> => {
       isFetching = true
       while (isStale && !controller.signal.aborted) {
         isStale = false
@@ -68,10 +76,14 @@ export function useQuery<Value>(
       }
       isFetching = false
     }
-    void load()
+    const load = (): void => {
+      isStale = true
+      if (!isFetching) fetchUntilFresh().catch(console.error)
+    }
+    load()
     const unsubscribe = roost.subscribe((event) => {
       const isBackOnline = hasFailed && event.type === 'connection' && event.state.type === 'online'
-      if (isBackOnline || isAffectedBy(event)) void load()
+      if (isBackOnline || event.type === 'reload' || isAffectedBy(event)) load()
     })
     return () => {
       controller.abort()
@@ -81,43 +93,58 @@ export function useQuery<Value>(
   return result?.key === key ? result.value : undefined
 }
 
-export const useChats = (): ChatView[] | undefined => useQuery('chats', (roost) => roost.getChats())
-
-export function useChat(id: string): ChatView | undefined {
+export function useChat(id: string): Chat | undefined {
   return useQuery(id, (roost) => roost.getChat(id), affectsChat(id))
 }
 
-export const useMessage = (chat: string, sortKey: number): MessageView | undefined =>
-  useMessagesByKey(chat, [sortKey])?.[0]
-
-/** Returns those of the given messages that exist. */
-export function useMessagesByKey(chat: string, sortKeys: number[]): MessageView[] | undefined {
-  const fetchValue = async (roost: Roost): Promise<MessageView[]> => {
-    const pages = await Promise.all(sortKeys.map((key) => roost.getMessagesFrom(chat, key, 1)))
-    return pages.flatMap((page, index) => page.filter(({ sortKey }) => sortKey === sortKeys[index]))
-  }
-  return useQuery(`${chat} ${sortKeys}`, fetchValue, affectsChat(chat))
+export function useProfiles(ids: string[]): Profile[] | undefined {
+  const fetchValue = (roost: Roost) => Promise.all(ids.map((id) => roost.getCachedProfile(id)))
+  return useQuery(ids.join(), fetchValue, affectsProfiles(ids))
 }
 
-/**
- * Fetches a group's members. The list is empty for a direct chat and for a group that this user has
- * left.
- */
-export function useMembers(chat: string): { user: string; role: GroupRole }[] | undefined {
-  const fetchValue = async (roost: Roost) =>
-    isGroup(chat) && !(await roost.getChat(chat)).hasLeft
-      ? (await roost.accounts.getGroup({ group: chat })).members
-      : []
-  return useQuery(chat, fetchValue, affectsChat(chat))
+export const useProfile = (id: string): Profile | undefined => useProfiles([id])?.[0]
+
+export const useContacts = (): Profile[] =>
+  useQuery('contacts', (roost) => roost.getContacts(), affectsProfiles()) ?? []
+
+export const usePendingCount = (): number | undefined =>
+  useQuery(
+    'pending count',
+    (roost) => roost.pendingCount(),
+    ({ type }) => type === 'changed',
+  )
+
+export const useMessage = (chat: string, localId: number): Message | undefined =>
+  useMessagesById(chat, [localId])?.[0]
+
+/** Returns those of the given messages that exist, in the order of the chat. */
+export function useMessagesById(chat: string, localIds: number[]): Message[] | undefined {
+  const fetchValue = async (roost: Roost): Promise<Message[]> =>
+    (await Promise.all(localIds.map((localId) => roost.getMessage(chat, localId))))
+      .filter((message) => message !== undefined)
+      .sort(bySortKey)
+  return useQuery(`${chat} ${localIds}`, fetchValue, affectsChat(chat))
 }
+
+export const bySortKey = (a: { sortKey: string }, b: { sortKey: string }): number =>
+  a.sortKey < b.sortKey ? -1 : 1
+
+/** Returns `undefined` for a direct chat. */
+export function useGroup(chat: string): Group | undefined {
+  return useQuery(
+    chat,
+    async (roost) => (isGroup(chat) ? roost.getGroup(chat) : undefined),
+    (event) => event.type === 'changed' && event.groups.includes(chat),
+  )
+}
+
+/** Returns a user's role in a group, if they are a member. */
+export const roleOf = (group: Group | undefined, user: string | undefined): GroupRole | undefined =>
+  group?.members.find((member) => member.user === user)?.role
 
 /** Returns the time at which a moderator's mute of this user in a group ends, while it lasts. */
-export function useMuteEnd(chat: string): number | undefined {
-  const fetchValue = async (roost: Roost) =>
-    isGroup(chat) && isAppUser(roost.account?.user ?? '') && !(await roost.getChat(chat)).hasLeft
-      ? Number((await roost.accounts.getGroup({ group: chat })).muteEndsMs)
-      : 0
-  const endsMs = useQuery(chat, fetchValue, affectsChat(chat)) ?? 0
+export function useMuteEnd(group: Group | undefined): number | undefined {
+  const endsMs = group?.muteEndsMs ?? 0
   const [, rerender] = useState(0)
   useEffect(() => {
     const remainingMs = endsMs - Date.now()
@@ -135,10 +162,10 @@ export function useMuteEnd(chat: string): number | undefined {
 export function useMessages(
   chat: string,
   limit: number,
-  before: number,
-): MessageView[] | undefined {
+  before: string | undefined,
+): Message[] | undefined {
   const key = `${chat} ${limit} ${before}`
-  const [previous, setPrevious] = useState<{ chat: string; messages: MessageView[] }>()
+  const [previous, setPrevious] = useState<{ chat: string; messages: Message[] }>()
   const messages = useQuery(
     key,
     (roost) => roost.getMessages(chat, limit, before),
@@ -150,12 +177,18 @@ export function useMessages(
   return messages ?? (previous?.chat === chat ? previous.messages : undefined)
 }
 
-export const useDisplayName = (id: string): string => displayName(id, useChat(id)?.profile)
+export const useDisplayName = (id: string): string => displayName(id, useProfile(id))
 
 export const affectsChat =
   (chat: string) =>
   (event: RoostEvent): boolean =>
     event.type === 'changed' && event.chats.includes(chat)
+
+/** Matches changes to the given profiles, or to any profile. */
+export const affectsProfiles =
+  (ids?: string[]) =>
+  (event: RoostEvent): boolean =>
+    event.type === 'changed' && event.profiles.some((id) => ids?.includes(id) ?? true)
 
 /**
  * Returns a map from each chat to the user who is typing in it. Entries time out, because the
@@ -165,30 +198,23 @@ export function useTyping(): ReadonlyMap<string, string> {
   const roost = useRoost()
   const [typing, setTyping] = useState(new Map<string, string>())
   useEffect(() => {
-    const typists = new Map<string, { by: string; sinceMs: number; timer: number }>()
-    const publish = (): void => setTyping(new Map([...typists].map(([chat, { by }]) => [chat, by])))
+    const typists = new Map<string, { user: string; timer: number }>()
+    const publish = (): void =>
+      setTyping(new Map([...typists].map(([chat, { user }]) => [chat, user])))
     const stop = (chat: string): void => {
       clearTimeout(typists.get(chat)?.timer)
       if (typists.delete(chat)) publish()
     }
-    const stopIfSent = async (chat: string): Promise<void> => {
-      const [last] = await roost.getMessages(chat, 1)
-      const typist = typists.get(chat)
-      // Sort keys are based on the time in microseconds.
-      if (typist && last?.author === typist.by && last.sortKey >= typist.sinceMs * 1000) stop(chat)
-    }
     const unsubscribe = roost.subscribe((event) => {
-      if (event.type === 'changed')
-        event.chats.filter((chat) => typists.has(chat)).forEach(stopIfSent)
+      if (event.type === 'message') {
+        const { chat, author } = event.message
+        if (typists.get(chat)?.user === author) stop(chat)
+      }
       if (event.type !== 'typing') return
-      const { chat, by, isTyping } = event
-      if (isTyping || typists.get(chat)?.by === by) stop(chat)
+      const { chat, user, isTyping } = event
+      if (isTyping || typists.get(chat)?.user === user) stop(chat)
       if (!isTyping) return
-      typists.set(chat, {
-        by,
-        sinceMs: Date.now(),
-        timer: setTimeout(() => stop(chat), TYPING_TIMEOUT_MS),
-      })
+      typists.set(chat, { user, timer: setTimeout(() => stop(chat), TYPING_TIMEOUT_MS) })
       publish()
     })
     return () => {
@@ -200,6 +226,3 @@ export function useTyping(): ReadonlyMap<string, string> {
 }
 
 const TYPING_TIMEOUT_MS = 8_000
-
-/** Whether the server accepts reports. */
-export const CanReportContext = createContext(false)

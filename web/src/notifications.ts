@@ -1,22 +1,25 @@
 /**
- * Notifications, shown by a hidden tab, or by the service worker in push_worker.ts when no tab is
- * open.
+ * Notifications, which mirror what is unread. Tabs keep them up to date, and so does the service
+ * worker in push_worker.ts when no tab is open.
  */
 
-import { type ChatView, isGroup, PushService, type Roost } from 'roost-sdk-js'
-import { baseUrl, storageName } from './base_url'
-import { displayName } from './display_names'
+import type { ChatNotification, Roost } from 'roost-sdk-js'
+import { baseUrl } from './base_url'
 import { previewText } from './excerpt'
 import { strings } from './i18n'
+import { storageKey, withStorage } from './web_storage'
 
-/** Data attached to a notification. */
+/** Data attached to a chat's notification. */
 export interface NotificationData {
   chat: string
-  /** Sort key of the displayed message. */
-  sortKey: number
-  /** The message's text when the notification was shown. */
-  text: string
 }
+
+/** Time in which another device that is online can mark a message as read before this one alerts. */
+const OTHER_DEVICE_DELAY_MS = 3_000
+
+/** Returns how long to wait before alerting the user of a new message. */
+export const alertDelayMs = (roost: Roost): number =>
+  roost.isOnline(roost.account?.user ?? '') ? OTHER_DEVICE_DELAY_MS : 0
 
 /**
  * The push worker's scope. It contains no pages, so the worker is not involved in loading the app.
@@ -26,66 +29,55 @@ const SCOPE = 'push/'
  * `localStorage` key for the device and endpoint last registered with the server, so that the
  * server is contacted only when they change.
  */
-const pushTargetKey = (): string => storageName('roost-push')
+const pushTargetKey = (): string => storageKey('push')
 
 /**
- * Web Lock that serializes `show` and `list` across tabs and workers. Chromium discards its record
- * of a notification if `getNotifications` runs during `showNotification`, and the app can then no
+ * Web Lock that serializes `reconcile` across tabs and workers. Chromium discards its record of a
+ * notification if `getNotifications` runs during `showNotification`, and the app can then no
  * longer close it.
  */
 const LOCK = 'roost-notifications'
 
-/** Shows a notification with the app's icon. */
-export async function show(
+/**
+ * Makes the visible notifications match `wanted`, and alerts the user of those that are `isNew`. The
+ * others are only updated if they are still visible, because the user has already seen them.
+ *
+ * @param isRequired Shows a notification in any case, as browsers demand after a push message.
+ */
+export async function reconcile(
   registration: ServiceWorkerRegistration,
-  title: string,
-  options: NotificationOptions,
+  wanted: ChatNotification[],
+  isRequired = false,
 ): Promise<void> {
-  await navigator.locks.request(LOCK, () =>
-    registration.showNotification(title, { icon: 'icon.svg', ...options }),
+  await navigator.locks.request(LOCK, async () => {
+    const visible = await registration.getNotifications()
+    for (const notification of visible)
+      if (!wanted.some(({ chat }) => chat === notification.tag)) notification.close()
+    const show = (title: string, options: NotificationOptions & { renotify?: boolean }) =>
+      registration.showNotification(title, { icon: 'icon.svg', ...options })
+    let isOwed = isRequired && !wanted.some(({ isNew }) => isNew)
+    for (const notification of wanted.toReversed()) {
+      const { chat, isNew } = notification
+      const { title, body } = describe(notification)
+      const current = visible.find(({ tag }) => tag === chat)
+      const isOutdated = current && (isOwed || current.title !== title || current.body !== body)
+      if (!isNew && !isOutdated) continue
+      const data: NotificationData = { chat }
+      await show(title, { body, tag: chat, data, renotify: isNew, silent: !isNew })
+      isOwed = false
+    }
+    if (isOwed) await show('Roost', { body: strings.newMessages, silent: true })
+  })
+}
+
+function describe(notification: ChatNotification): { title: string; body: string } {
+  const { title, isGroup, messages } = notification
+  // Anyone can give a group any name, so always show the author. A collapsed notification shows only
+  // its first lines, so the newest message comes first.
+  const lines = messages.map(
+    ({ authorName, message }) => (isGroup ? `${authorName}: ` : '') + previewText(message.content),
   )
-}
-
-async function list(
-  registration: ServiceWorkerRegistration,
-  tag?: string,
-): Promise<Notification[]> {
-  return await navigator.locks.request(LOCK, () => registration.getNotifications({ tag }))
-}
-
-/** Shows a chat's last message, replacing any earlier notification for that chat. */
-export async function notify(
-  registration: ServiceWorkerRegistration,
-  roost: Roost,
-  chat: ChatView,
-): Promise<void> {
-  const { id, profile, lastMessage, isMuted } = chat
-  if (!lastMessage || lastMessage.isOwn || lastMessage.isImported || isMuted) return
-  const body = previewText(lastMessage.content)
-  const data: NotificationData = { chat: id, sortKey: lastMessage.sortKey, text: body }
-  if (!body) return
-  // Anyone can give a group any name, so always show the author.
-  const author = isGroup(id)
-    ? `${displayName(lastMessage.author, (await roost.getChat(lastMessage.author)).profile)}: `
-    : ''
-  const title =
-    isGroup(id) && chat.isMessageRequest
-      ? `${strings.request}: ${displayName(id, profile)}`
-      : displayName(id, profile)
-  await show(registration, title, { body: author + body, tag: id, data })
-}
-
-/** Closes the notifications whose message was deleted or edited. */
-export async function closeOutdated(
-  registration: ServiceWorkerRegistration,
-  roost: Roost,
-): Promise<void> {
-  for (const notification of await list(registration)) {
-    const data = notification.data as NotificationData | null
-    const [message] = data ? await roost.getMessagesFrom(data.chat, data.sortKey, 1) : []
-    if (data && (message?.sortKey !== data.sortKey || previewText(message.content) !== data.text))
-      notification.close()
-  }
+  return { title, body: lines.reverse().join('\n') }
 }
 
 const getPushRegistration = async (): Promise<ServiceWorkerRegistration | undefined> => {
@@ -112,27 +104,24 @@ export const hasPushSubscription = (): boolean => localStorage.getItem(pushTarge
 export async function enableNotifications(roost: Roost): Promise<boolean> {
   if ((await Notification.requestPermission()) !== 'granted') return false
   await navigator.serviceWorker.register('push.js', { scope: SCOPE })
+  // Do not alert the user of what is already unread.
+  await roost.takeNotifications()
   await subscribe(roost)
   return true
 }
 
 export async function disableNotifications(roost: Roost): Promise<void> {
   await resetNotifications()
-  await roost.accounts.setPushTarget({})
+  await roost.setPushTarget('disabled', '')
 }
 
 /** Closes all notifications and unregisters the worker, which also ends its push subscription. */
 export async function resetNotifications(): Promise<void> {
-  localStorage.removeItem(pushTargetKey())
-  await closeNotifications()
-  await (await getPushRegistration())?.unregister()
-}
-
-/** Closes the notification for one chat, or all notifications. */
-export async function closeNotifications(chat?: string): Promise<void> {
+  withStorage('localStorage', (storage) => storage.removeItem(pushTargetKey()))
   const registration = await getPushRegistration()
   if (!registration) return
-  for (const notification of await list(registration, chat)) notification.close()
+  await reconcile(registration, [])
+  await registration.unregister()
 }
 
 const CONFIG_TIMEOUT_MS = 15_000
@@ -149,32 +138,54 @@ async function subscribe(roost: Roost): Promise<void> {
   })
   const target = `${roost.account?.user}/${roost.account?.device} ${subscription.endpoint}`
   if (localStorage.getItem(pushTargetKey()) === target) return
-  await roost.accounts.setPushTarget({ service: PushService.WEB, token: subscription.endpoint })
+  await roost.setPushTarget('web', subscription.endpoint)
   localStorage.setItem(pushTargetKey(), target)
 }
 
-/** Shows notifications for new messages while this tab is hidden. */
-export function notifyWhileHidden(roost: Roost): void {
-  const lastNotifiedSortKeys = new Map<string, number>()
+/** Keeps the notifications up to date. New messages alert only while this tab is hidden. */
+export function mirrorUnread(roost: Roost): void {
   navigator.serviceWorker?.addEventListener(
     'message',
     ({ data }: MessageEvent<{ navigateTo?: string }>) => {
       if (data.navigateTo !== undefined) location.hash = data.navigateTo
     },
   )
-  void areNotificationsEnabled()
+  areNotificationsEnabled()
     .then(async (isEnabled) => isEnabled && (await subscribe(roost)))
     .catch(console.warn)
-  roost.subscribe(async (event) => {
-    if (event.type !== 'changed') return
-    const registration = (await areNotificationsEnabled()) ? await getPushRegistration() : undefined
-    if (registration) await closeOutdated(registration, roost)
-    if (!registration || !document.hidden) return
-    for (const id of event.chats) {
-      const chat = await roost.getChat(id)
-      if (chat.unread === 0 || lastNotifiedSortKeys.get(id) === chat.lastSortKey) continue
-      lastNotifiedSortKeys.set(id, chat.lastSortKey ?? 0)
-      await notify(registration, roost, chat)
-    }
-  })
+  /** The chats with new messages, and when to alert of them if they are still unread by then. */
+  let dueAtMs = new Map<string, number>()
+  let timer: ReturnType<typeof setTimeout> | undefined
+  const update = async (): Promise<void> => {
+    const registration = (await areNotificationsEnabled()) && (await getPushRegistration())
+    if (!registration || !roost.account) return
+    const { notifications } = await roost.takeNotifications()
+    const nowMs = performance.now()
+    const waiting = new Map<string, number>()
+    const wanted = notifications.map((notification) => {
+      const { chat, isNew } = notification
+      const dueMs = dueAtMs.get(chat) ?? (isNew ? nowMs + alertDelayMs(roost) : undefined)
+      if (dueMs !== undefined && dueMs > nowMs) waiting.set(chat, dueMs)
+      return { ...notification, isNew: dueMs !== undefined && dueMs <= nowMs && document.hidden }
+    })
+    dueAtMs = waiting
+    clearTimeout(timer)
+    if (waiting.size > 0) timer = setTimeout(schedule, Math.min(...waiting.values()) - nowMs)
+    await reconcile(registration, wanted)
+  }
+  // Updates run one at a time, and all changes during one cause a single further update.
+  let queue = Promise.resolve()
+  let isQueued = false
+  function schedule(): void {
+    if (isQueued) return
+    isQueued = true
+    queue = queue
+      .then(() => {
+        isQueued = false
+        return update()
+      })
+      .catch(console.warn)
+  }
+  roost.subscribe(({ type }) => (type === 'changed' || type === 'reload') && schedule())
+  schedule()
 }

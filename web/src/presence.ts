@@ -4,9 +4,9 @@
  */
 
 import { useEffect, useState, useSyncExternalStore } from 'react'
-import { type Roost, Subscription } from 'roost-sdk-js'
+import type { Profile, Roost } from 'roost-sdk-js'
 import { isDirectChat } from './display_names'
-import { useRoost } from './hooks'
+import { useConnection, useRoost } from './hooks'
 import { formatDay, formatTime, strings } from './i18n'
 
 /**
@@ -19,53 +19,60 @@ export function usePresence(): void {
     const publish = (): void => roost.setPresence(document.visibilityState === 'visible')
     publish()
     document.addEventListener('visibilitychange', publish)
-    let subscriptions = new PresenceSubscriptions(roost)
-    const unsubscribe = roost.subscribe((event) => {
-      // Resend requests after reconnecting: the cluster may have been restored from a backup and
-      // lost them.
-      if (event.type === 'connection' && event.state.type !== 'online')
-        subscriptions = new PresenceSubscriptions(roost)
-      if (event.type === 'changed' || event.type === 'connection') void subscriptions.sync()
-    })
-    return () => {
-      document.removeEventListener('visibilitychange', publish)
-      unsubscribe()
-    }
+    return () => document.removeEventListener('visibilitychange', publish)
   }, [roost])
+  // Start over in each session: the cluster may have been restored from a backup and lost requests.
+  const isOnline = useConnection().type === 'online'
+  useEffect(() => (isOnline ? manageSubscriptions(roost) : undefined), [roost, isOnline])
 }
 
-/** Sends each subscription request and approval at most once per session. */
-class PresenceSubscriptions {
-  readonly #sentRequests = new Set<string>()
-
-  constructor(private readonly roost: Roost) {}
-
-  async sync(): Promise<void> {
-    if (this.roost.connection.type !== 'online') return
-    for (const { id, hasSentMessage, profile } of await this.roost.getChats()) {
-      if (!isDirectChat(id) || !hasSentMessage || !profile?.isContact || profile.isBlocked) continue
-      // Clear the sent flag so that we ask again if the subscription is revoked. The other user
-      // cannot grant it again without a pending request.
-      if (profile?.isSubscribed) this.#sentRequests.delete(`${id} ${Subscription.SUBSCRIBE}`)
-      if (!profile?.isSubscribed && !profile?.isPendingOut)
-        await this.#sendOnce(id, Subscription.SUBSCRIBE)
-      if (profile?.isPendingIn && profile.isSubscriber === undefined)
-        await this.#sendOnce(id, Subscription.SUBSCRIBED)
+/**
+ * Checks all contacts once, and then each chat that changes. Sends each request and approval at most
+ * once, so a failed call is retried in the next session. Returns a function that stops it.
+ */
+function manageSubscriptions(roost: Roost): () => void {
+  const requested = new Set<string>()
+  const approved = new Set<string>()
+  const check = async (id: string): Promise<void> => {
+    const { hasSentMessage, profile } = await roost.getChat(id)
+    if (!hasSentMessage || !profile.isContact || profile.isBlocked) return
+    // Ask again if the subscription is revoked. The other user cannot grant it again without a
+    // pending request.
+    if (profile.isSubscribed) requested.delete(id)
+    if (needsRequest(profile) && !requested.has(id)) {
+      requested.add(id)
+      await roost.subscribeToPresence(id)
+    }
+    if (needsApproval(profile) && !approved.has(id)) {
+      approved.add(id)
+      await roost.setPresenceShared(id, true)
     }
   }
-
-  async #sendOnce(user: string, action: Subscription): Promise<void> {
-    const key = `${user} ${action}`
-    if (this.#sentRequests.has(key)) return
-    this.#sentRequests.add(key)
-    // A failed call is retried in the next session.
-    await this.roost.accounts.subscribe({ user, action }).catch(() => {})
+  const checkEach = async (ids: string[]): Promise<void> => {
+    for (const id of ids.filter(isDirectChat)) await check(id).catch(console.warn)
   }
+  roost
+    .getContacts()
+    .then((contacts) => contacts.filter((it) => needsRequest(it) || needsApproval(it)))
+    .then((contacts) => checkEach(contacts.map(({ id }) => id)))
+    .catch(console.warn)
+  return roost.subscribe((event) => {
+    if (event.type === 'changed') checkEach(event.chats).catch(console.warn)
+  })
 }
 
-/** Returns "online" or the last-seen time, or an empty string if `isSubscribed` is false. */
-export function usePresenceLabel(user: string, isSubscribed: boolean): string {
+const needsRequest = ({ isSubscribed, isPendingOut }: Profile): boolean =>
+  !isSubscribed && !isPendingOut
+
+const needsApproval = ({ isPendingIn, isSubscriber }: Profile): boolean =>
+  isPendingIn && isSubscriber === undefined
+
+/** Returns "online" or the last-seen time, or an empty string if the user does not share them. */
+export function usePresenceLabel(profile: Profile): string {
   const roost = useRoost()
+  const user = profile.id
+  const isSubscribed = profile.isSubscribed && !profile.isBlocked
+  const isConnected = useConnection().type === 'online'
   const isOnline = useSyncExternalStore(
     (onChange) =>
       roost.subscribe(
@@ -73,27 +80,15 @@ export function usePresenceLabel(user: string, isSubscribed: boolean): string {
       ),
     () => roost.isOnline(user),
   )
-  const [lastSeenMs, setLastSeenMs] = useState(0)
+  const [wentOfflineMs, setWentOfflineMs] = useState(0)
   useEffect(() => {
-    if (!isSubscribed) return
-    if (isOnline) return () => setLastSeenMs(Date.now())
-    let isCancelled = false
-    const refresh = (): void => {
-      if (roost.connection.type !== 'online') return
-      roost.requestPresence(user)
-      roost.accounts.getProfile({ user }).then(
-        ({ lastSeenMs }) =>
-          isCancelled || setLastSeenMs((previous) => Math.max(previous, Number(lastSeenMs))),
-        () => {},
-      )
-    }
-    refresh()
-    const unsubscribe = roost.subscribe((event) => event.type === 'connection' && refresh())
-    return () => {
-      isCancelled = true
-      unsubscribe()
-    }
-  }, [roost, user, isSubscribed, isOnline])
+    if (!isSubscribed || !isConnected) return
+    if (isOnline) return () => setWentOfflineMs(Date.now())
+    roost.requestPresence(user)
+    roost.refreshProfile(user)
+    return undefined
+  }, [roost, user, isSubscribed, isConnected, isOnline])
+  const lastSeenMs = Math.max(wentOfflineMs, profile.lastSeenMs)
   if (!isSubscribed) return ''
   if (isOnline) return strings.online
   if (lastSeenMs === 0) return ''

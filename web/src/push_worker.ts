@@ -6,19 +6,16 @@
 
 import { open, type Roost } from 'roost-sdk-js'
 import { baseUrl, storageName } from './base_url'
-import { strings } from './i18n'
-import { closeOutdated, type NotificationData, notify, show } from './notifications'
+import { type NotificationData, reconcile } from './notifications'
 import { chatPath } from './routes'
 
 /** Overall sync timeout. Browsers expect a notification soon after a push message. */
 const SYNC_TIMEOUT_MS = 10_000
-/** Idle time after which the sync is considered complete. */
-const SYNC_IDLE_MS = 700
 
 interface PushEvent {
   waitUntil: (promise: Promise<unknown>) => void
 }
-interface NotificationClickEvent extends PushEvent {
+interface NotificationEvent extends PushEvent {
   notification: Notification
 }
 interface WorkerScope {
@@ -33,67 +30,48 @@ interface WorkerScope {
   }
   addEventListener(type: 'push', listener: (event: PushEvent) => void): void
   addEventListener(
-    type: 'notificationclick',
-    listener: (event: NotificationClickEvent) => void,
+    type: 'notificationclick' | 'notificationclose',
+    listener: (event: NotificationEvent) => void,
   ): void
 }
 
 const worker = globalThis as unknown as WorkerScope
 
-worker.addEventListener('push', (event) => event.waitUntil(handlePush()))
-
-async function handlePush(): Promise<void> {
+async function withClient(fn: (roost: Roost) => Promise<void>): Promise<void> {
   const roost = await open({ name: storageName('roost'), seedNode: baseUrl() })
-  try {
-    await waitForMessages(roost)
-    await closeOutdated(worker.registration, roost)
-    const unreadChats = (await roost.getChats()).filter(
-      ({ unread, isMuted }) => unread > 0 && !isMuted,
-    )
-    await Promise.all(unreadChats.map((chat) => notify(worker.registration, roost, chat)))
-    // Always show a notification, because the browser would otherwise show a generic one.
-    if (unreadChats.length === 0)
-      await show(worker.registration, 'Roost', {
-        body: strings.newMessages,
-        tag: 'new',
-        silent: true,
-      })
-  } finally {
-    roost.close()
-  }
+  await fn(roost).finally(() => roost.close())
 }
 
-/** Waits until messages have arrived and the connection has gone idle. */
-function waitForMessages(roost: Roost): Promise<void> {
-  return new Promise((resolve) => {
-    let idleTimer: ReturnType<typeof setTimeout> | undefined
-    const unsubscribe = roost.subscribe(async (event) => {
-      // Check for unread messages, because profile and status updates also emit `changed`.
-      if (event.type !== 'changed' || !(await roost.getChats()).some(({ unread }) => unread > 0))
-        return
-      clearTimeout(idleTimer)
-      idleTimer = setTimeout(done, SYNC_IDLE_MS)
-    })
-    const deadline = setTimeout(done, SYNC_TIMEOUT_MS)
-    function done(): void {
-      clearTimeout(deadline)
-      unsubscribe()
-      resolve()
-    }
-  })
+worker.addEventListener('push', (event) => event.waitUntil(withClient(handlePush)))
+
+async function handlePush(roost: Roost): Promise<void> {
+  // Even if the sync fails, the notifications must not outlive the chats.
+  const result = await roost.syncNotifications(SYNC_TIMEOUT_MS).catch(console.warn)
+  await reconcile(worker.registration, result?.notifications ?? [], roost.account !== undefined)
+  if (!roost.account) await worker.registration.unregister()
 }
+
+const chatOf = ({ data }: Notification): string | undefined =>
+  (data as NotificationData | null)?.chat
+
+/** Keeps the messages of a notification that the user has closed out of the chat's next one. */
+function dismiss(event: NotificationEvent): void {
+  const chat = chatOf(event.notification)
+  if (chat) event.waitUntil(withClient((roost) => roost.dismissNotification(chat)))
+}
+
+worker.addEventListener('notificationclose', dismiss)
 
 worker.addEventListener('notificationclick', (event) => {
-  const { notification } = event
-  notification.close()
-  const chat = (notification.data as NotificationData | null)?.chat
+  event.notification.close()
+  dismiss(event)
+  const chat = chatOf(event.notification)
   const url = chat ? chatPath(chat) : '#'
   const showChat = async (): Promise<void> => {
     const pages = await worker.clients.matchAll({ type: 'window', includeUncontrolled: true })
     const page = pages.find(({ url }) => url.startsWith(baseUrl()))
-    if (!page) return void (await worker.clients.openWindow(`${baseUrl()}${url}`))
-    page.postMessage({ navigateTo: url })
-    await page.focus()
+    page?.postMessage({ navigateTo: url })
+    await (page ? page.focus() : worker.clients.openWindow(`${baseUrl()}${url}`))
   }
   event.waitUntil(showChat())
 })

@@ -6,16 +6,16 @@ import { isGroup } from 'roost-sdk-js'
 export type Route =
   | { type: 'chats'; isArchive: boolean }
   /**
-   * `focusSortKey` identifies a message to scroll to, and `match` holds the start and end offsets
+   * `focusId` is the local id of a message to scroll to, and `match` holds the start and end offsets
    * of a search match in its text.
    */
-  | { type: 'chat'; chat: string; focusSortKey?: number; match?: [number, number] }
+  | { type: 'chat'; chat: string; focusId?: number; match?: [number, number] }
   | { type: 'info'; chat: string }
   | { type: 'panel'; panel: PanelName }
   | { type: 'signIn' }
-  | { type: 'forward'; chat: string; sortKeys: number[] }
-  | { type: 'receipts' | 'image'; chat: string; sortKey: number }
-  | { type: 'report'; chat: string; sortKey?: number }
+  | { type: 'forward'; chat: string; localIds: number[] }
+  | { type: 'receipts' | 'image'; chat: string; localId: number }
+  | { type: 'report'; chat: string; localId?: number }
   | { type: 'join'; group: string; code: string; name: string }
 
 const PANEL_NAMES = [
@@ -33,19 +33,19 @@ const PANEL_NAMES = [
 
 export type PanelName = (typeof PANEL_NAMES)[number]
 
-export const chatPath = (chat: string, focusSortKey?: number): string =>
-  `#chat/${encodeURIComponent(chat)}${focusSortKey === undefined ? '' : `/${focusSortKey}`}`
-export const searchResultPath = (chat: string, sortKey: number, match: [number, number]): string =>
-  `${chatPath(chat, sortKey)}/${match.join('-')}`
+export const chatPath = (chat: string, focusId?: number): string =>
+  `#chat/${encodeURIComponent(chat)}${focusId === undefined ? '' : `/${focusId}`}`
+export const searchResultPath = (chat: string, localId: number, match: [number, number]): string =>
+  `${chatPath(chat, localId)}/${match.join('-')}`
 export const chatInfoPath = (chat: string): string => `#info/${encodeURIComponent(chat)}`
-export const forwardPath = (chat: string, sortKeys: number[]): string =>
-  `#forward/${encodeURIComponent(chat)}/${sortKeys.join()}`
-export const receiptsPath = (chat: string, sortKey: number): string =>
-  `#receipts/${encodeURIComponent(chat)}/${sortKey}`
-export const reportPath = (chat: string, sortKey?: number): string =>
-  `#report/${encodeURIComponent(chat)}/${sortKey ?? ''}`
-export const imagePath = (chat: string, sortKey: number): string =>
-  `#image/${encodeURIComponent(chat)}/${sortKey}`
+export const forwardPath = (chat: string, localIds: number[]): string =>
+  `#forward/${encodeURIComponent(chat)}/${localIds.join()}`
+export const receiptsPath = (chat: string, localId: number): string =>
+  `#receipts/${encodeURIComponent(chat)}/${localId}`
+export const reportPath = (chat: string, localId?: number): string =>
+  `#report/${encodeURIComponent(chat)}/${localId ?? ''}`
+export const imagePath = (chat: string, localId: number): string =>
+  `#image/${encodeURIComponent(chat)}/${localId}`
 export const joinPath = (group: string, code: string, name: string): string =>
   `#join/${group}/${code}/${encodeURIComponent(name).replace(/[.!'()*~]/g, (character) => `%${character.charCodeAt(0).toString(16)}`)}`
 export const SIGN_IN_PATH = '#sign-in'
@@ -83,8 +83,8 @@ export function navigate(path: string): void {
 }
 
 /** Scrolls to a message, even if the route already points to it and the user has scrolled away. */
-export function navigateToMessage(chat: string, sortKey?: number): void {
-  const path = chatPath(chat, sortKey)
+export function navigateToMessage(chat: string, localId?: number): void {
+  const path = chatPath(chat, localId)
   if (path !== currentPath()) {
     navigate(path)
     return
@@ -156,15 +156,15 @@ function parseRoute(hash: string): Route {
   if (name === 'chat' && isChat) {
     const [start = 0, end = 0] = third.split('-').map(Number)
     const match: [number, number] | undefined = start < end ? [start, end] : undefined
-    return { type: 'chat', chat: first, focusSortKey: Number(second) || undefined, match }
+    return { type: 'chat', chat: first, focusId: Number(second) || undefined, match }
   }
   if (name === 'info' && isChat) return { type: 'info', chat: first }
   if (name === 'forward' && isChat && /^\d+(,\d+)*$/.test(second))
-    return { type: name, chat: first, sortKeys: second.split(',').map(Number) }
+    return { type: name, chat: first, localIds: second.split(',').map(Number) }
   if ((name === 'receipts' || name === 'image') && isChat && /^\d+$/.test(second))
-    return { type: name, chat: first, sortKey: Number(second) }
+    return { type: name, chat: first, localId: Number(second) }
   if (name === 'report' && isChat && (Number(second) || !isGroup(first)))
-    return { type: name, chat: first, sortKey: Number(second) || undefined }
+    return { type: name, chat: first, localId: Number(second) || undefined }
   if (name === 'join' && isChat && isGroup(first))
     return { type: 'join', group: first, code: second, name: third.slice(0, 128) }
   if (name === 'sign-in' || name === 'add') return { type: 'signIn' }

@@ -31,9 +31,9 @@ async function logIn(id, name) {
 
 /** Sends a message, and returns the server's verdict. */
 async function write(user, chat, text) {
-  await user.send(toRoostId(chat), text)
-  const isAnswered = ({ content, status }) => content.text === text && status.type !== 'queued'
-  const { status } = await message(user, chat, isAnswered)
+  const sent = await user.send(toRoostId(chat), text)
+  await user.flush(30_000)
+  const { status } = await user.getMessage(sent.chat, sent.localId)
   return status.type === 'rejected' ? Code[status.code] : 'sent'
 }
 
@@ -58,7 +58,7 @@ for (const type of ['delivered', 'read']) {
 const retry = await placeOrder({ id: 17, buyer: 'ann', seller: 'sam', photo })
 console.log('A retry sends nothing, and returns:', retry.status)
 
-await ann.send('market', { type: 'file', content: photo, name: 'crack.jpg', text: 'It is broken' })
+await ann.sendFile('market', { content: photo, name: 'crack.jpg', text: 'It is broken' })
 const { from, file } = await webhookItem(({ kind }) => kind === 'file')
 const { size } = await api('GET', `files/${from}/${file.id}`)
 await api('DELETE', `files/${from}/${file.id}`)
@@ -71,7 +71,8 @@ for (const { to, status, error } of (await api('POST', 'broadcasts', sale)).resu
 console.log('Event: it expired for', (await webhookItem(({ type }) => type === 'expired')).chat)
 
 await write(eve, FORUM, 'You are all idiots')
-await ann.report(await message(ann, FORUM, ({ content }) => content.type === 'text'), 'abuse')
+const insult = await message(ann, FORUM, ({ content }) => content.type === 'text')
+await ann.report(insult.author, 'abuse', insult)
 const report = await webhookItem(({ type }) => type === 'report')
 console.log(`${report.by} reports ${report.user}: "${report.unverified_message.text}"`)
 await api('PUT', 'groups/forum/mutes/user:eve')
@@ -88,7 +89,7 @@ const [{ name }, devices] = [await api('GET', 'users/ann'), await list('users/an
 console.log(`${name} has ${devices.length} device and is in ${await addresses('users/ann/groups')}`)
 const data = await closeAccount('ann')
 console.log('Her export lists the peer', data.find(({ kind }) => kind === 'peer').data.user)
-await until(async () => ann.isRemoved && (await list('users/sam/peers')).length === 0)
+await until(async () => ann.account.isRemoved && (await list('users/sam/peers')).length === 0)
 console.log('Sam writes to her erased account:', await write(sam, 'user:ann', 'Yes, it does'))
 await api('DELETE', 'groups/forum')
 process.exit()

@@ -1,7 +1,8 @@
 /** The chat list, with search. */
 
-import { type ReactNode, useState } from 'react'
-import { type ChatView, getText, isGroup, isImage, type MessageView, mediaKind } from 'roost-sdk-js'
+import { memo, type ReactNode, useState } from 'react'
+import { type Chat, getText, isGroup, isImage, type Message, mediaKind } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { baseUrl } from '../base_url'
 import { arrowKeyNavigation } from '../components/arrow_keys'
 import { Avatar } from '../components/avatar'
@@ -10,31 +11,29 @@ import { ContextMenu } from '../components/context_menu'
 import { useGestures } from '../components/gestures'
 import { Brand, Icon, IconButton } from '../components/icon'
 import { StatusTick } from '../components/status_tick'
-import { FormattedText } from '../conversation/formatted_text'
+import { FormattedText, MentionChatContext } from '../conversation/formatted_text'
 import { isSystemEvent, useSystemEventText } from '../conversation/system_events'
 import { displayName, matchesQuery, shortName } from '../display_names'
 import { elementStrings } from '../element/strings'
 import { excerpt, previewText } from '../excerpt'
-import { useChat, useChats, useQuery, useRoost } from '../hooks'
+import { useChat, useContacts, useProfile, useQuery, useRoost } from '../hooks'
 import { formatListTime, strings } from '../i18n'
 import { chatPath, navigate, panelPath, searchResultPath } from '../routes'
 import { useChatOptions } from './chat_options'
-
-export const isListed = ({ id, lastSortKey, draft, emptiedAs }: ChatView): boolean =>
-  lastSortKey !== undefined || Boolean(draft) || (emptiedAs ? emptiedAs === 'cleared' : isGroup(id))
+import { type ChatPages, PAGE_SIZE, useAllChats, useChatPages } from './chat_pages'
 
 export function ChatList(props: {
   current?: string
   isArchive: boolean
   typing: ReadonlyMap<string, string>
+  /** The start of the current day. */
+  today: number
 }): ReactNode {
-  const { current, isArchive, typing } = props
+  const { current, isArchive, typing, today } = props
   const [query, setQuery] = useState('')
-  const chats = useChats()
-  const visibleChats = chats?.filter(isListed) ?? []
-  const archivedChats = visibleChats.filter((chat) => chat.isArchived)
-  const archivedUnread = archivedChats.reduce((sum, { unread }) => sum + unread, 0)
-  const listedChats = isArchive ? archivedChats : visibleChats.filter((chat) => !chat.isArchived)
+  const inbox = useChatPages(PAGE_SIZE, false)
+  const archive = useChatPages(PAGE_SIZE, true)
+  const { chats = [], loadMore } = (isArchive ? archive : inbox) ?? {}
   return (
     <>
       <header>
@@ -58,8 +57,8 @@ export function ChatList(props: {
       </label>
       <Banners />
       {query.trim() ? (
-        <SearchResults query={query.trim()} chats={visibleChats} current={current} />
-      ) : chats && visibleChats.length === 0 ? (
+        <SearchResults query={query.trim()} current={current} today={today} />
+      ) : [inbox, archive].every((pages) => pages?.chats.length === 0 && !pages.loadMore) ? (
         <EmptyChatList />
       ) : (
         <ul className="chat-list" onKeyDown={arrowKeyNavigation('.chat-item')}>
@@ -72,45 +71,68 @@ export function ChatList(props: {
               </a>
             </li>
           )}
-          {listedChats.map((chat) => (
+          {chats.map((chat) => (
             <ChatListItem
               key={chat.id}
               chat={chat}
               isCurrent={chat.id === current}
               typing={typing.get(chat.id)}
+              today={today}
             />
           ))}
-          {!isArchive && archivedChats.length > 0 && (
-            <li>
-              <a className="chat-item archive-link" href="#archive">
-                <Icon name="archive" />
-                <span>{strings.archived}</span>
-                {archivedUnread > 0 ? (
-                  <UnreadBadge
-                    count={archivedUnread}
-                    isMuted={archivedChats.every(({ unread, isMuted }) => isMuted || !unread)}
-                  />
-                ) : (
-                  <span className="numeric">{archivedChats.length}</span>
-                )}
-              </a>
-            </li>
-          )}
+          {loadMore && <ListEnd onNear={loadMore} />}
+          {!isArchive && inbox && archive && <ArchiveLink {...archive} />}
         </ul>
       )}
     </>
   )
 }
 
-function ChatListItem({
-  chat,
-  isCurrent,
-  typing,
-}: {
-  chat: ChatView
+/** Calls `onNear` when the user has scrolled to within a screen of this row. */
+function ListEnd({ onNear }: { onNear: () => void }): ReactNode {
+  const observe = (row: HTMLLIElement): (() => void) => {
+    const observer = new IntersectionObserver(
+      (entries) => entries.at(-1)?.isIntersecting && onNear(),
+      { root: row.parentElement, rootMargin: '100%' },
+    )
+    observer.observe(row)
+    return () => observer.disconnect()
+  }
+  return <li ref={observe} aria-hidden="true" />
+}
+
+function ArchiveLink({ chats, loadMore }: ChatPages): ReactNode {
+  if (chats.length === 0 && !loadMore) return null
+  const unreadChats = chats.filter(({ unread }) => unread > 0)
+  return (
+    <li>
+      <a className="chat-item archive-link" href="#archive">
+        <Icon name="archive" />
+        <span>{strings.archived}</span>
+        {unreadChats.length > 0 ? (
+          <UnreadBadge
+            count={unreadChats.reduce((sum, { unread }) => sum + unread, 0)}
+            isMuted={unreadChats.every(({ isMuted }) => isMuted)}
+          />
+        ) : (
+          <span className="numeric">
+            {chats.length}
+            {loadMore && '+'}
+          </span>
+        )}
+      </a>
+    </li>
+  )
+}
+
+/** A row renders again only if its chat has changed, or if `today` changes the format of its time. */
+const ChatListItem = memo(function ChatListItem(props: {
+  chat: Chat
   isCurrent: boolean
   typing?: string
+  today: number
 }): ReactNode {
+  const { chat, isCurrent, typing } = props
   const { id, profile, unread, isPinned, isMuted, lastMessage, timestampMs } = chat
   const roost = useRoost()
   const [isMenuOpen, setMenuOpen] = useState(false)
@@ -119,7 +141,7 @@ function ChatListItem({
   const markRead = {
     icon: 'select',
     name: strings.markRead,
-    onPress: () => void roost.markRead(id),
+    onPress: () => roost.markRead(id),
   }
   const menuLabel = strings.chatMenu(displayName(id, profile))
   return (
@@ -172,10 +194,10 @@ function ChatListItem({
       {dialog}
     </li>
   )
-}
+})
 
 export function TypingLabel({ chat, user }: { chat: string; user: string }): ReactNode {
-  const name = shortName(user, useChat(user)?.profile)
+  const name = shortName(user, useProfile(user))
   return isGroup(chat) ? strings.memberIsTyping(name) : strings.isTyping
 }
 
@@ -191,7 +213,7 @@ export function UnreadBadge({ count, isMuted }: { count: number; isMuted?: boole
 const FILE_ICONS = { voice: 'mic', audio: 'sound', video: 'play', other: 'file' }
 
 /** One-line preview of the last message. */
-function MessagePreview({ message }: { message: MessageView }): ReactNode {
+function MessagePreview({ message }: { message: Message }): ReactNode {
   const { content, isOwn, status, chat, author } = message
   if (isSystemEvent(content)) return <EventPreview message={message} />
   if (content.type === 'unsupported') return strings.unsupported
@@ -218,73 +240,83 @@ function MessagePreview({ message }: { message: MessageView }): ReactNode {
           />
         </span>
       )}
-      <FormattedText text={previewText(content)} isPreview />
+      <MentionChatContext value={chat}>
+        <FormattedText text={previewText(content)} isPreview />
+      </MentionChatContext>
     </>
   )
 }
 
 function Author({ id }: { id: string }): ReactNode {
-  return <b>{shortName(id, useChat(id)?.profile)}: </b>
+  return <b>{shortName(id, useProfile(id))}: </b>
 }
 
-const EventPreview = ({ message }: { message: MessageView }): ReactNode =>
-  useSystemEventText(message)
+const EventPreview = ({ message }: { message: Message }): ReactNode => useSystemEventText(message)
 
-function SearchResults({
-  query,
-  chats,
-  current,
-}: {
-  query: string
-  chats: ChatView[]
-  current?: string
-}): ReactNode {
-  const contacts = (useQuery('contacts', (roost) => roost.getContacts()) ?? [])
-    .filter(({ id }) => !chats.some((chat) => chat.id === id))
-    .map((profile): ChatView => ({ id: profile.id, profile, timestampMs: 0, unread: 0 }))
-  const matchingChats = [...chats, ...contacts].filter((chat) => matchesQuery(chat, query))
-  const messages = useQuery(`search ${query}`, (roost, signal) =>
-    roost.search(query, SEARCH_RESULTS_MAX, signal),
+function SearchResults(props: { query: string; current?: string; today: number }): ReactNode {
+  const { query, current, today } = props
+  const chats = useAllChats().filter(({ profile }) => matchesQuery(profile, query))
+  const contacts = useContacts().filter(
+    (profile) => matchesQuery(profile, query) && !chats.some(({ id }) => id === profile.id),
+  )
+  const hasPeople = chats.length + contacts.length > 0
+  const messages = useQuery(
+    `search ${query}`,
+    (roost, signal) => roost.search(query, SEARCH_RESULTS_MAX, undefined, signal),
+    (event) => event.type === 'changed' && event.chats.length > 0,
   )
   return (
     // biome-ignore lint/a11y/noStaticElementInteractions: handles keys that bubble up from links
     <div className="chat-list" onKeyDown={arrowKeyNavigation('.chat-item')}>
-      {matchingChats.length > 0 && <h2 className="section-title">{strings.people}</h2>}
+      {hasPeople && <h2 className="section-title">{strings.people}</h2>}
       <ul>
-        {matchingChats.map((chat) => (
-          <ChatListItem key={chat.id} chat={chat} isCurrent={chat.id === current} />
+        {chats.map((chat) => (
+          <ChatListItem key={chat.id} chat={chat} isCurrent={chat.id === current} today={today} />
+        ))}
+        {contacts.map(({ id }) => (
+          <ContactResult key={id} id={id} isCurrent={id === current} today={today} />
         ))}
       </ul>
       {messages && messages.length > 0 && <h2 className="section-title">{strings.messages}</h2>}
       <ul>
         {messages?.map((message) => (
           <MessageResult
-            key={`${message.chat} ${message.sortKey}`}
+            key={`${message.chat} ${message.localId}`}
             message={message}
             query={query}
           />
         ))}
       </ul>
-      {matchingChats.length === 0 && messages?.length === 0 && (
-        <p className="hint">{strings.noResults}</p>
-      )}
+      {!hasPeople && messages?.length === 0 && <p className="hint">{strings.noResults}</p>}
     </div>
   )
 }
 
 const SEARCH_RESULTS_MAX = 50
 
-function MessageResult({ message, query }: { message: MessageView; query: string }): ReactNode {
-  const chat = useChat(message.chat)
+function ContactResult({
+  id,
+  ...props
+}: {
+  id: string
+  isCurrent: boolean
+  today: number
+}): ReactNode {
+  const chat = useChat(id)
+  return chat && <ChatListItem chat={chat} {...props} />
+}
+
+function MessageResult({ message, query }: { message: Message; query: string }): ReactNode {
+  const profile = useProfile(message.chat)
   const text = getText(message.content)
   const [start, end] = findMatch(text, query)
   const snippetStart = Math.max(0, start - 20)
   return (
     <li>
-      <a className="chat-item" href={searchResultPath(message.chat, message.sortKey, [start, end])}>
-        <Avatar id={message.chat} profile={chat?.profile} />
+      <a className="chat-item" href={searchResultPath(message.chat, message.localId, [start, end])}>
+        <Avatar id={message.chat} profile={profile} />
         <span className="name">
-          <bdi className="truncate">{displayName(message.chat, chat?.profile)}</bdi>
+          <bdi className="truncate">{displayName(message.chat, profile)}</bdi>
         </span>
         <time>{formatListTime(message.timestampMs)}</time>
         <span className="preview">
@@ -355,12 +387,16 @@ export function InviteButton(): ReactNode {
   const [isCopied, setCopied] = useState(false)
   const invite = async (): Promise<void> => {
     const text = strings.invitation(baseUrl().replace(/\/$/, ''))
-    if (navigator.share) return navigator.share({ text }).catch(() => {})
+    if (navigator.share)
+      return navigator.share({ text }).catch((error: Error) => {
+        // The user has closed the share sheet.
+        if (error.name !== 'AbortError') throw error
+      })
     await navigator.clipboard.writeText(text)
     setCopied(true)
   }
   return (
-    <button type="button" className="button" onClick={() => void invite()}>
+    <button type="button" className="button" onClick={() => attempt(invite)}>
       {isCopied ? strings.copied : strings.invite}
     </button>
   )

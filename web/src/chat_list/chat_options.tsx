@@ -1,8 +1,7 @@
 /** The per-device options of a chat, shared by its row's menu and its info panel. */
 
 import { type ReactNode, useState } from 'react'
-import { type ChatView, isGroup } from 'roost-sdk-js'
-import { ErrorMessage, useAsyncAction } from '../components/async_action'
+import { type Chat, type ChatPatch, isGroup } from 'roost-sdk-js'
 import { ConfirmDialog } from '../components/confirm_dialog'
 import type { MenuItem } from '../components/context_menu'
 import { displayName } from '../display_names'
@@ -11,12 +10,11 @@ import { strings } from '../i18n'
 import { currentChat, replaceRoute } from '../routes'
 
 /** Returns the options, and the confirmation dialog that the caller must render. */
-export function useChatOptions(chat: ChatView): { options: MenuItem[]; dialog: ReactNode } {
+export function useChatOptions(chat: Chat): { options: MenuItem[]; dialog: ReactNode } {
   const { id, profile, isPinned, isMuted, isArchived, hasLeft } = chat
   const roost = useRoost()
-  const action = useAsyncAction()
-  const [emptyAs, setEmptyAs] = useState<ChatView['emptiedAs']>()
-  const update = (patch: Partial<ChatView>) => () => action.run(() => roost.updateChat(id, patch))
+  const [emptyAs, setEmptyAs] = useState<'cleared' | 'deleted'>()
+  const update = (patch: ChatPatch) => () => roost.updateChat(id, patch)
   const options: MenuItem[] = [
     {
       icon: 'pin',
@@ -49,12 +47,11 @@ export function useChatOptions(chat: ChatView): { options: MenuItem[]; dialog: R
       onPress: () => setEmptyAs('deleted'),
     })
   const isDeletion = emptyAs === 'deleted'
-  const confirm = (): void =>
-    action.run(async () => {
-      await roost.clearChat(id, emptyAs)
-      if (isDeletion && currentChat() === id) replaceRoute('#')
-    })
-  const dialog = emptyAs ? (
+  const confirm = async (): Promise<void> => {
+    await (isDeletion ? roost.deleteChat(id) : roost.clearChat(id))
+    if (isDeletion && currentChat() === id) replaceRoute('#')
+  }
+  const dialog = emptyAs && (
     <ConfirmDialog
       title={(isDeletion ? strings.deleteChatQuestion : strings.clearChatQuestion)(
         displayName(id, profile),
@@ -69,8 +66,6 @@ export function useChatOptions(chat: ChatView): { options: MenuItem[]; dialog: R
       ]}
       onClose={() => setEmptyAs(undefined)}
     />
-  ) : (
-    action.error && <ErrorMessage text={action.error} />
   )
   return { options, dialog }
 }

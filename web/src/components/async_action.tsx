@@ -1,23 +1,36 @@
 /** The state of an action that the user has started, and the display of its error. */
 
-import { type ReactNode, useState } from 'react'
+import { type ReactNode, useEffect, useRef, useState } from 'react'
+import { showError } from '../attempt'
 import { errorMessage } from '../i18n/error_messages'
 import { Icon } from './icon'
 
-/** Runs an async action and tracks its busy and error state. */
+/**
+ * Like `attempt`, for a form that shows its busy and error state in place. If the form is gone by
+ * the time the action fails, the error becomes an alert.
+ */
 export function useAsyncAction(describeError = errorMessage): {
   isBusy: boolean
   error: string
-  run: (action: () => Promise<void>) => void
+  run: (action: () => Promise<unknown>) => void
   clear: () => void
 } {
   const [isBusy, setBusy] = useState(false)
   const [error, setError] = useState('')
-  const run = (action: () => Promise<void>): void => {
+  const isMounted = useRef(false)
+  useEffect(() => {
+    isMounted.current = true
+    return () => {
+      isMounted.current = false
+    }
+  }, [])
+  const run = (action: () => Promise<unknown>): void => {
     setBusy(true)
     setError('')
     action()
-      .catch((error: unknown) => setError(describeError(error)))
+      .catch((error: unknown) =>
+        isMounted.current ? setError(describeError(error)) : showError(error),
+      )
       .finally(() => setBusy(false))
   }
   return { isBusy, error, run, clear: () => setError('') }

@@ -1,5 +1,5 @@
 import type { ReactNode } from 'react'
-import { type CachedProfile, isGroup, isServiceAccount, SYSTEM_CHAT } from 'roost-sdk-js'
+import { isGroup, isServiceAccount, type Profile, SYSTEM_CHAT } from 'roost-sdk-js'
 import { isOfficial } from '../display_names'
 import { strings } from '../i18n'
 import { Icon } from './icon'
@@ -23,7 +23,7 @@ export function Avatar({
   small,
 }: {
   id: string
-  profile?: CachedProfile
+  profile?: Partial<Profile>
   small?: boolean
 }): ReactNode {
   const avatarUrl = useThumbnailUrl(profile?.avatar)

@@ -1,6 +1,8 @@
 import { type ReactNode, useRef } from 'react'
-import { makeAvatar } from 'roost-sdk-js'
+import { type Avatar, makeAvatar } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { strings } from '../i18n'
+import { UserError } from '../i18n/error_messages'
 import { Icon } from './icon'
 
 /** Wraps an avatar with a button for choosing a new image. */
@@ -9,13 +11,15 @@ export function AvatarPicker({
   onSelect,
 }: {
   children: ReactNode
-  onSelect: (avatar: Uint8Array<ArrayBuffer>) => void
+  onSelect: (avatar: Avatar) => void
 }): ReactNode {
   const input = useRef<HTMLInputElement>(null)
   const handleChange = async (): Promise<void> => {
     const file = input.current?.files?.[0]
-    const avatar = file && (await makeAvatar(file))
-    if (avatar) onSelect(avatar)
+    if (!file) return
+    const bytes = await makeAvatar(file)
+    if (!bytes) throw new UserError(strings.unreadableImage)
+    onSelect({ bytes, mimeType: 'image/jpeg' })
   }
   return (
     <span className="avatar-picker">
@@ -27,7 +31,13 @@ export function AvatarPicker({
         title={strings.changePhoto}
         onClick={() => input.current?.click()}
       />
-      <input ref={input} type="file" accept="image/*" hidden onChange={() => void handleChange()} />
+      <input
+        ref={input}
+        type="file"
+        accept="image/*"
+        hidden
+        onChange={() => attempt(handleChange)}
+      />
     </span>
   )
 }

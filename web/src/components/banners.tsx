@@ -2,13 +2,13 @@
 
 import { type ReactNode, use, useEffect, useState } from 'react'
 import { useUpdate } from '../app_update'
-import { storageName } from '../base_url'
-import { useConnection, useQuery, useRoost } from '../hooks'
+import { attempt } from '../attempt'
+import { useAccount, useConnection, usePendingCount, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { PlaybackContext } from '../media/playback'
 import { enableNotifications } from '../notifications'
 import { navigate, SIGN_IN_PATH, useRoute } from '../routes'
-import { withStorage } from '../web_storage'
+import { storageKey, withStorage } from '../web_storage'
 import { Icon, IconButton } from './icon'
 
 /** Delay before the offline banner appears. Failover to another node finishes within this time. */
@@ -45,10 +45,14 @@ function StatusBanner(): ReactNode {
     case 'offline':
     case 'connecting':
       return <OfflineBanner />
-    case 'full':
-      return <Banner icon="alert" title={strings.storageFull} text={strings.storageFullHint} />
     case 'storeFailed':
-      return <Banner icon="alert" title={strings.storageFailed} text={strings.storageFailedHint} />
+      return connection.isFull ? (
+        <Banner icon="alert" title={strings.storageFull} text={strings.storageFullHint} />
+      ) : (
+        <Banner icon="alert" title={strings.storageFailed} text={strings.storageFailedHint} />
+      )
+    case 'signedOut':
+      return null
     case 'ended':
       return <SignedOutBanner />
     case 'online':
@@ -74,7 +78,7 @@ const OFFER_INTERVAL_MS = 30 * 86_400_000
  */
 export function NotificationOffer(): ReactNode {
   const roost = useRoost()
-  const key = storageName('roost-notifications-offered')
+  const key = storageKey('notifications-offered')
   const [offeredAtMs, setOfferedAtMs] = useState(() =>
     Number(withStorage('localStorage', (storage) => storage.getItem(key)) ?? 0),
   )
@@ -85,7 +89,7 @@ export function NotificationOffer(): ReactNode {
     setOfferedAtMs(Date.now())
   }
   // If subscribing to push fails, it is retried on the next page load.
-  const accept = (): void => void enableNotifications(roost).catch(console.warn).then(dismiss)
+  const accept = (): void => attempt(() => enableNotifications(roost).finally(dismiss))
   return (
     <div className="offer">
       <Icon name="bell" />
@@ -104,7 +108,7 @@ function OfflineBanner(): ReactNode {
     const timer = setTimeout(() => setVisible(true), OFFLINE_BANNER_DELAY_MS)
     return () => clearTimeout(timer)
   }, [])
-  const pendingCount = useQuery('pendingCount', (roost) => roost.pendingCount()) ?? 0
+  const pendingCount = usePendingCount() ?? 0
   return (
     isVisible && (
       <Banner icon="offline" title={strings.offline} text={strings.offlineHint(pendingCount)} />
@@ -113,7 +117,7 @@ function OfflineBanner(): ReactNode {
 }
 
 function SignedOutBanner(): ReactNode {
-  if (!useRoost().isRemoved)
+  if (!useAccount()?.isRemoved)
     return <Banner icon="alert" title={strings.sessionEnded} text={strings.sessionEndedHint} />
   return (
     <Banner
@@ -131,7 +135,7 @@ function Banner(props: {
   title: string
   text?: string
   action?: string
-  onPress?: () => void
+  onPress?: () => unknown
 }): ReactNode {
   const { icon, title, text, action, onPress } = props
   return (
@@ -141,7 +145,7 @@ function Banner(props: {
         <b>{title}</b>
         {text}{' '}
         {action && (
-          <button type="button" className="link-button" onClick={onPress}>
+          <button type="button" className="link-button" onClick={() => attempt(onPress)}>
             {action}
           </button>
         )}

@@ -1,10 +1,11 @@
 import { type ReactNode, useEffect, useRef } from 'react'
+import { attempt } from '../attempt'
 import { strings } from '../i18n'
 
 export interface DialogAction {
   text: string
   isDestructive?: boolean
-  onPress: () => void
+  onPress: () => unknown
 }
 
 /** A modal dialog that closes after any action. The cancel button comes last. */
@@ -13,9 +14,10 @@ export function ConfirmDialog(props: {
   text?: string
   actions: DialogAction[]
   cancelLabel?: string
+  children?: ReactNode
   onClose: () => void
 }): ReactNode {
-  const { title, text, actions, cancelLabel = strings.cancel, onClose } = props
+  const { title, text, actions, cancelLabel = strings.cancel, children, onClose } = props
   const dialog = useRef<HTMLDialogElement>(null)
   const cancelButton = useRef<HTMLButtonElement>(null)
   useEffect(() => {
@@ -27,6 +29,7 @@ export function ConfirmDialog(props: {
     <dialog ref={dialog} className="modal" aria-label={title} onClose={onClose}>
       <h2>{title}</h2>
       {text && <p>{text}</p>}
+      {children}
       {actions.map(({ text, isDestructive, onPress }) => (
         <button
           key={text}
@@ -34,7 +37,7 @@ export function ConfirmDialog(props: {
           className={`button wide ${isDestructive ? 'danger' : ''}`}
           onClick={() => {
             close()
-            onPress()
+            attempt(onPress)
           }}
         >
           {text}

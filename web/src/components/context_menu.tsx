@@ -1,6 +1,7 @@
 /** The menu of a message or chat row, which stays in place while the rest of the page is dimmed. */
 
 import { type ReactNode, useLayoutEffect, useRef } from 'react'
+import { attempt } from '../attempt'
 import { arrowKeyNavigation } from './arrow_keys'
 import { Icon } from './icon'
 
@@ -11,7 +12,7 @@ export interface MenuItem {
   icon: string
   name: string
   isDestructive?: boolean
-  onPress: () => void
+  onPress: () => unknown
 }
 
 /** Must be a sibling of its anchor. Pressing any button inside closes it. */
@@ -24,7 +25,9 @@ export function ContextMenu(props: {
   const { label, items, children, onClose } = props
   const dialog = useRef<HTMLDialogElement>(null)
   useLayoutEffect(() => {
-    const place = (): void => void (dialog.current && placeNextToAnchor(dialog.current))
+    const place = (): void => {
+      if (dialog.current) placeNextToAnchor(dialog.current)
+    }
     dialog.current?.showModal()
     place()
     // Opening the menu closes the on-screen keyboard, which can resize the window.
@@ -47,7 +50,7 @@ export function ContextMenu(props: {
             <button
               type="button"
               className={isDestructive ? 'row danger' : 'row'}
-              onClick={onPress}
+              onClick={() => attempt(onPress)}
             >
               <Icon name={icon} />
               <span>{name}</span>

@@ -1,4 +1,5 @@
 import type { ReactNode } from 'react'
+import { attempt } from '../attempt'
 import { navigateBack } from '../routes'
 
 /**
@@ -33,7 +34,7 @@ export function IconButton(props: {
   isDisabled?: boolean
   /** Removes the button from the tab order, because the action has a keyboard equivalent. */
   isPointerOnly?: boolean
-  onPress?: () => void
+  onPress?: () => unknown
 }): ReactNode {
   const {
     icon,
@@ -53,7 +54,7 @@ export function IconButton(props: {
       title={label}
       tabIndex={isPointerOnly ? -1 : undefined}
       disabled={isDisabled}
-      onClick={onPress}
+      onClick={() => attempt(onPress)}
     >
       <Icon name={icon} flipInRtl={flipInRtl} />
     </button>

@@ -1,6 +1,7 @@
 import type { ReactNode } from 'react'
+import { attempt } from '../attempt'
 import { displayName } from '../display_names'
-import { useChat, useRoost } from '../hooks'
+import { useProfile, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { Avatar } from './avatar'
 import { Icon } from './icon'
@@ -14,7 +15,7 @@ export function Row(props: {
   trailing?: ReactNode
   href?: string
   isDestructive?: boolean
-  onPress?: () => void
+  onPress?: () => unknown
 }): ReactNode {
   const { icon, avatar, name, subtitle, trailing, href, isDestructive, onPress } = props
   const content = (
@@ -51,7 +52,7 @@ export function Row(props: {
   return (
     <li>
       {onPress ? (
-        <button type="button" className={className} onClick={onPress}>
+        <button type="button" className={className} onClick={() => attempt(onPress)}>
           {content}
         </button>
       ) : (
@@ -69,9 +70,9 @@ export function UserRow({
   id: string
   subtitle?: string
   trailing?: ReactNode
-  onPress?: () => void
+  onPress?: () => unknown
 }): ReactNode {
-  const profile = useChat(id)?.profile
+  const profile = useProfile(id)
   const isMe = useRoost().account?.user === id
   return (
     <Row

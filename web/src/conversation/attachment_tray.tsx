@@ -12,6 +12,7 @@ import {
   type PreparedImage,
   prepareImage,
 } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { Icon, IconButton } from '../components/icon'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { useRoost } from '../hooks'
@@ -90,6 +91,8 @@ export interface Attachments {
 const unsentFiles = new Map<string, PendingAttachment[]>()
 const listeners = new Set<() => void>()
 
+export const clearAttachments = (): void => unsentFiles.clear()
+
 function subscribe(listener: () => void): () => void {
   listeners.add(listener)
   return () => listeners.delete(listener)
@@ -113,9 +116,7 @@ export function useAttachments(chat: string): Attachments {
     const added = selectedFiles.filter(({ size }) => size > 0).map(prepareAttachment)
     update((previous) => [...previous, ...added])
     for (const file of added)
-      void file.ready.then(({ mayHaveLocation }) =>
-        patch([file], { hasLocationWarning: mayHaveLocation }),
-      )
+      attempt(async () => patch([file], { hasLocationWarning: (await file.ready).mayHaveLocation }))
   }
   const remove = (removedFiles: PendingAttachment[]): void => {
     setSkippedFiles(false)
@@ -158,7 +159,7 @@ function AttachmentItem({
 }): ReactNode {
   const [thumbnail, setThumbnail] = useState<Uint8Array>()
   const { ready } = file
-  useEffect(() => void ready.then(({ thumbnail }) => setThumbnail(thumbnail)), [ready])
+  useEffect(() => attempt(async () => setThumbnail((await ready).thumbnail)), [ready])
   const url = useThumbnailUrl(thumbnail)
   return (
     <li title={file.name} aria-busy={file.isSending}>

@@ -1,7 +1,8 @@
 /** A message bubble. */
 
 import { type KeyboardEvent, type ReactNode, use, useEffect, useState } from 'react'
-import { isImage, type MessageView } from 'roost-sdk-js'
+import { isImage, type Message } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { hueFor } from '../components/avatar'
 import { useGestures } from '../components/gestures'
 import { Icon, IconButton } from '../components/icon'
@@ -12,12 +13,14 @@ import { useDisplayName, useRoost } from '../hooks'
 import { formatListTime, formatTime, strings } from '../i18n'
 import { errorCodeMessage, uploadErrorMessage } from '../i18n/error_messages'
 import { navigate, navigateToMessage, receiptsPath } from '../routes'
+import { type Tile, tileAttributes } from './album'
 import { CanSendContext, type ComposerMode } from './composer_mode'
 import { EmojiDialog } from './emoji_picker'
 import { FileBody } from './file_message'
 import { FormattedText, isOnlyEmoji } from './formatted_text'
 import { MessageMenu } from './message_menu'
 import { MessageText } from './message_text'
+import { Reactions, ReactionsDialog } from './reactions'
 import { DeleteDialog, SelectionContext } from './selection'
 
 /**
@@ -27,23 +30,26 @@ import { DeleteDialog, SelectionContext } from './selection'
 const PENDING_STYLE_DELAY_MS = 1_000
 
 export function Bubble(props: {
-  message: MessageView
+  message: Message
   name: string
   showAuthor: boolean
+  /** Set if the message is a photo in an album. */
+  tile?: Tile
   /** Whether the message was written on an earlier day than the day separator above it. */
   isFromEarlierDay: boolean
   /** Whether the user navigated to this message. */
   isHighlighted: boolean
   onComposerMode: (mode: ComposerMode) => void
 }): ReactNode {
-  const { message, name, showAuthor, isFromEarlierDay, isHighlighted, onComposerMode } = props
-  const { content, status, reactions, reply } = message
+  const { message, name, showAuthor, tile, isFromEarlierDay, isHighlighted, onComposerMode } = props
+  const { content, status, reply } = message
   const [isMenuOpen, setMenuOpen] = useState(false)
   const [isDeleting, setDeleting] = useState(false)
   const [isReacting, setReacting] = useState(false)
+  const [isListingReactions, setListingReactions] = useState(false)
   const roost = useRoost()
   const selection = use(SelectionContext)
-  const isSelecting = selection.sortKeys.length > 0
+  const isSelecting = selection.localIds.length > 0
   const canReply = use(CanSendContext) && message.messageRef !== undefined
   const startReply = (): void => onComposerMode({ type: 'reply', message })
   const gestures = useGestures(() => setMenuOpen(true), canReply ? startReply : undefined)
@@ -71,7 +77,9 @@ export function Bubble(props: {
   }
   return (
     <li
+      data-local-id={message.localId}
       data-sort-key={message.sortKey}
+      {...(tile && tileAttributes(tile))}
       tabIndex={-1}
       aria-current={isHighlighted || undefined}
       {...(isDeleted || isSelecting ? {} : handlers)}
@@ -82,8 +90,8 @@ export function Bubble(props: {
             className="check"
             type="checkbox"
             aria-label={`${strings.select}: ${previewText(content)}`}
-            checked={selection.sortKeys.includes(message.sortKey)}
-            onChange={() => selection.toggle(message.sortKey)}
+            checked={selection.localIds.includes(message.localId)}
+            onChange={() => selection.toggle(message.localId)}
           />
         </label>
       )}
@@ -97,9 +105,7 @@ export function Bubble(props: {
             {!isUploading && <StatusTick status={status} />}
           </span>
         </Body>
-        {reactions && Object.keys(reactions).length > 0 && (
-          <Reactions message={message} reactions={reactions} />
-        )}
+        <Reactions message={message} onOpen={() => setListingReactions(true)} />
       </div>
       {!isDeleted && !isSelecting && (
         <span className="message-actions">
@@ -138,11 +144,12 @@ export function Bubble(props: {
       )}
       {isReacting && (
         <EmojiDialog
-          onSelect={(emoji) =>
-            void roost.send(message.chat, { type: 'reaction', emoji, target: message })
-          }
+          onSelect={(emoji) => roost.react(message, emoji)}
           onClose={() => setReacting(false)}
         />
+      )}
+      {isListingReactions && (
+        <ReactionsDialog message={message} onClose={() => setListingReactions(false)} />
       )}
       {(isMenuOpen || isDeleting) && (
         <DeleteDialog
@@ -156,7 +163,7 @@ export function Bubble(props: {
   )
 }
 
-function useIsPending({ status, timestampMs }: MessageView): boolean {
+function useIsPending({ status, timestampMs }: Message): boolean {
   const isQueued = status?.type === 'queued'
   const [isOverdue, setOverdue] = useState(
     isQueued && Date.now() - timestampMs > PENDING_STYLE_DELAY_MS,
@@ -177,7 +184,7 @@ function useIsPending({ status, timestampMs }: MessageView): boolean {
   )
 }
 
-function AuthorName({ id }: { id: string }): ReactNode {
+export function AuthorName({ id }: { id: string }): ReactNode {
   return (
     <span className="author truncate" dir="auto" style={{ '--hue': hueFor(id) } as object}>
       {useDisplayName(id)}
@@ -185,36 +192,28 @@ function AuthorName({ id }: { id: string }): ReactNode {
   )
 }
 
-function Quote({
-  chat,
-  reply,
-}: {
-  chat: string
-  reply: NonNullable<MessageView['reply']>
-}): ReactNode {
+function Quote({ chat, reply }: { chat: string; reply: NonNullable<Message['reply']> }): ReactNode {
+  const { file } = reply
+  const text = file ? previewText({ type: 'file', file, text: reply.text }) : excerpt(reply.text)
   const name = useDisplayName(reply.author)
   const me = useRoost().account?.user
-  const thumbnail = useThumbnailUrl(reply.thumbnail)
+  const thumbnail = useThumbnailUrl(file && isImage(file) ? file.thumbnail : undefined)
   return (
     <button
       type="button"
       className={thumbnail ? 'quote has-thumbnail' : 'quote'}
       style={{ '--hue': hueFor(reply.author) } as object}
-      disabled={reply.sortKey === undefined || reply.isDeleted}
-      onClick={() => navigateToMessage(chat, reply.sortKey)}
+      disabled={reply.localId === undefined || reply.isDeleted}
+      onClick={() => navigateToMessage(chat, reply.localId)}
     >
       <b dir="auto">{reply.author === me ? strings.you : name}</b>
       <span className="truncate" dir="auto">
         {reply.isDeleted ? (
           <i>{strings.deleted}</i>
-        ) : reply.text ? (
-          <FormattedText text={excerpt(reply.text)} isPreview />
-        ) : reply.sortKey === undefined ? (
-          <i>{strings.notOnDevice}</i>
-        ) : reply.isVoice ? (
-          strings.voiceMessage
+        ) : text ? (
+          <FormattedText text={text} isPreview />
         ) : (
-          strings.photo
+          <i>{strings.notOnDevice}</i>
         )}
       </span>
       {thumbnail && <img src={thumbnail} alt="" />}
@@ -223,7 +222,7 @@ function Quote({
 }
 
 function Body(props: {
-  message: MessageView
+  message: Message
   isPending: boolean
   isExpanded: boolean
   children: ReactNode
@@ -260,51 +259,11 @@ function Body(props: {
           {children}
         </FileBody>
       )
-    case 'group':
-    case 'account':
+    case 'groupChanged':
+    case 'accountChanged':
     case 'gap':
       return null
   }
-}
-
-function Reactions({
-  message,
-  reactions,
-}: {
-  message: MessageView
-  reactions: Record<string, string>
-}): ReactNode {
-  const roost = useRoost()
-  const me = roost.account?.user ?? ''
-  const canSend = use(CanSendContext)
-  const counts = new Map<string, number>()
-  for (const emoji of Object.values(reactions)) counts.set(emoji, (counts.get(emoji) ?? 0) + 1)
-  return (
-    <span className="reactions">
-      {[...counts].map(([emoji, count]) => {
-        const isOwn = reactions[me] === emoji
-        const toggle = (): void =>
-          void roost.send(message.chat, {
-            type: 'reaction',
-            emoji: isOwn ? '' : emoji,
-            target: message,
-          })
-        return (
-          <button
-            key={emoji}
-            type="button"
-            aria-pressed={isOwn}
-            aria-label={`${emoji} ${count}`}
-            disabled={!canSend}
-            onClick={toggle}
-          >
-            {emoji}
-            {count > 1 && <b>{count}</b>}
-          </button>
-        )
-      })}
-    </span>
-  )
 }
 
 /** Explains why a message or its file was not delivered, and offers next steps. */
@@ -313,7 +272,7 @@ function DeliveryError({
   name,
   onComposerMode,
 }: {
-  message: MessageView
+  message: Message
   name: string
   onComposerMode: (mode: ComposerMode) => void
 }): ReactNode {
@@ -329,14 +288,14 @@ function DeliveryError({
       </p>
     )
   }
-  if (message.notDeliveredTo?.length) {
+  if (message.notDeliveredTo.length > 0) {
     return (
       <p className="error">
         <span>
           <Icon name="alert" />
           {strings.notDeliveredTo(message.notDeliveredTo.length)}
         </span>
-        <button type="button" onClick={() => navigate(receiptsPath(message.chat, message.sortKey))}>
+        <button type="button" onClick={() => navigate(receiptsPath(message.chat, message.localId))}>
           {strings.messageInfo}
         </button>
       </p>
@@ -344,11 +303,11 @@ function DeliveryError({
   }
   if (status?.type !== 'rejected' && status?.type !== 'expired' && status?.type !== 'unknown')
     return null
-  const describeCode =
+  const describeCode: typeof errorCodeMessage =
     content.type === 'file' && !content.file.id ? uploadErrorMessage : errorCodeMessage
   const reason =
     status.type === 'rejected'
-      ? strings.notSent(describeCode(status.code))
+      ? strings.notSent(describeCode(status.code, message.chat))
       : status.type === 'unknown'
         ? strings.statusUnknown
         : strings.expired(name)
@@ -359,10 +318,14 @@ function DeliveryError({
         {reason}
       </span>
       <span>
-        <button type="button" disabled={roost.isRemoved} onClick={() => void roost.resend(message)}>
+        <button
+          type="button"
+          disabled={roost.account?.isRemoved}
+          onClick={() => attempt(() => roost.resend(message))}
+        >
           {strings.tryAgain}
         </button>
-        <button type="button" onClick={() => void roost.deleteLocally(message)}>
+        <button type="button" onClick={() => attempt(() => roost.deleteLocally(message))}>
           {strings.delete}
         </button>
       </span>

@@ -4,7 +4,7 @@ import { type KeyboardEvent, type ReactNode, useEffect, useState } from 'react'
 import { getText, type Roost } from 'roost-sdk-js'
 import { findMatch } from '../chat_list/chat_list'
 import { Icon, IconButton } from '../components/icon'
-import { useQuery } from '../hooks'
+import { bySortKey, useQuery } from '../hooks'
 import { strings } from '../i18n'
 import { currentChat, replaceRoute, searchResultPath } from '../routes'
 
@@ -15,13 +15,13 @@ export function ChatSearch({ chat, onClose }: { chat: string; onClose: () => voi
   const query = text.trim()
   const search = async (roost: Roost, signal: AbortSignal) =>
     query
-      ? (await roost.search(query, RESULTS_MAX, signal, chat)).sort((a, b) => b.sortKey - a.sortKey)
+      ? (await roost.search(query, RESULTS_MAX, chat, signal)).sort((a, b) => bySortKey(b, a))
       : undefined
   // New messages must not move the user to another result.
-  const results = useQuery(query, search, () => false)
+  const results = useQuery(query, search)
   const result = results?.[index]
   const path =
-    result && searchResultPath(chat, result.sortKey, findMatch(getText(result.content), query))
+    result && searchResultPath(chat, result.localId, findMatch(getText(result.content), query))
   useEffect(() => {
     if (path && currentChat() === chat) replaceRoute(path)
   }, [path, chat])

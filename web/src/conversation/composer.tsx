@@ -12,7 +12,7 @@ import {
   useState,
 } from 'react'
 import { flushSync } from 'react-dom'
-import { type Attachment, type ChatView, getText, isStoreFull, type Roost } from 'roost-sdk-js'
+import { type Attachment, type Chat, type Roost, StorageError } from 'roost-sdk-js'
 import { ErrorMessage } from '../components/async_action'
 import { IconButton } from '../components/icon'
 import { onDemand } from '../components/on_demand'
@@ -50,7 +50,7 @@ interface Submission {
 }
 
 export function Composer(props: {
-  chat: ChatView
+  chat: Chat
   name: string
   attachments: Attachments
   mode?: ComposerMode
@@ -64,9 +64,7 @@ export function Composer(props: {
       setText((current) => (current === oldText ? newText : current))
   })
   const [text, setText] = useState(() =>
-    mode?.type === 'edit'
-      ? (loadEditDraft(roost, chat.id)?.text ?? getText(mode.message.content))
-      : draft,
+    mode?.type === 'edit' ? (loadEditDraft(roost, chat.id)?.text ?? mode.message.text) : draft,
   )
   const [error, setError] = useState('')
   const [caret, setCaret] = useState(0)
@@ -82,7 +80,9 @@ export function Composer(props: {
   const files = mode?.type === 'edit' ? [] : attachments.files.filter((file) => !file.isSending)
   const hasFiles = files.length > 0
   const isTrayShown = attachments.files.length > 0 && mode?.type !== 'edit'
-  const canSubmit = hasFiles || text.trim() !== ''
+  // Saving an empty caption removes it.
+  const mayBeEmpty = mode?.type === 'edit' && mode.message.content.type === 'file'
+  const canSubmit = hasFiles || mayBeEmpty || text.trim() !== ''
 
   useEffect(() => {
     if (hasFiles && hasFinePointer) textarea.current?.focus()
@@ -96,7 +96,9 @@ export function Composer(props: {
   // biome-ignore lint/correctness/useExhaustiveDependencies: moves the caret only on mount
   useEffect(() => textarea.current?.setSelectionRange(text.length, text.length), [])
   // biome-ignore lint/correctness/useExhaustiveDependencies: the height depends on the text
-  useLayoutEffect(() => void (textarea.current && fitHeight(textarea.current)), [text])
+  useLayoutEffect(() => {
+    if (textarea.current) fitHeight(textarea.current)
+  }, [text])
 
   const unsubmittedText = (text: string): string =>
     inFlight.current.reduce((rest, submission) => stripPrefix(rest, submission.text), text)
@@ -104,7 +106,7 @@ export function Composer(props: {
     setText(text)
     setCaret(textarea.current?.selectionStart ?? 0)
     if (mode?.type === 'edit')
-      saveEditDraft(roost, chat.id, { sortKey: mode.message.sortKey, text })
+      saveEditDraft(roost, chat.id, { localId: mode.message.localId, text })
     else saveDraft(unsubmittedText(text))
     notifyTyping(text !== '')
   }
@@ -117,6 +119,8 @@ export function Composer(props: {
       // Flush synchronously: a keystroke before the next render would bring the old text back.
       flushSync(() => setText((current) => stripPrefix(current, submission.text)))
       submission.text = ''
+      // The stored draft may be an earlier state of the text, which sending does not clear.
+      if (mode?.type !== 'edit') saveDraft(unsubmittedText(textarea.current?.value ?? ''))
       if (submission.mode) onDone()
     }
   }
@@ -129,11 +133,11 @@ export function Composer(props: {
       files,
       mode: isFirst ? mode : undefined,
     }
-    if (!submission.text.trim() && files.length === 0) return
+    if (!submission.text.trim() && files.length === 0 && !(mayBeEmpty && isFirst)) return
     inFlight.current.push(submission)
     submittedAtMs.current = Date.now()
     attachments.setSending(files, true)
-    saveDraft(undefined)
+    if (mode?.type !== 'edit') saveDraft(undefined)
     notifyTyping(false)
     textarea.current?.focus()
     if (!isFirst) return
@@ -141,7 +145,8 @@ export function Composer(props: {
     sendAll()
       .catch((error: unknown) => {
         console.error(error)
-        setError(hasFiles && isStoreFull(error) ? strings.noSpaceForFile : errorMessage(error))
+        const isFull = error instanceof StorageError && error.isFull
+        setError(hasFiles && isFull ? strings.noSpaceForFile : errorMessage(error))
       })
       .finally(() => {
         for (const { files } of inFlight.current.splice(0)) attachments.setSending(files, false)
@@ -184,7 +189,7 @@ export function Composer(props: {
   }
   const sendRecording = (recording: Attachment): Promise<void> =>
     roost
-      .send(chat.id, { ...recording, replyTo: mode?.type === 'reply' ? mode.message : undefined })
+      .sendFile(chat.id, recording, mode?.type === 'reply' ? mode.message : undefined)
       .then(onDone)
   const stopRecording = (error = ''): void => {
     setError(error)
@@ -197,7 +202,7 @@ export function Composer(props: {
       </Suspense>
     )
   const canRecord = !canSubmit && mode?.type !== 'edit' && 'MediaRecorder' in globalThis
-  const label = hasFiles ? strings.caption : strings.messagePlaceholder(name)
+  const label = hasFiles || mayBeEmpty ? strings.caption : strings.messagePlaceholder(name)
   return (
     <form className="composer" onSubmit={submit}>
       {mentions.suggestions}
@@ -256,16 +261,12 @@ async function sendSubmission(
   { body: text, files, mode }: Submission,
   onStored: (files: PendingAttachment[]) => void,
 ): Promise<void> {
-  if (mode?.type === 'edit')
-    return roost.send(chat, { type: 'edit', text: text.trim(), target: mode.message })
-  const options = { clearDraft: true }
-  if (files.length === 0)
-    return roost.send(chat, { type: 'text', text: text.trim(), replyTo: mode?.message }, options)
+  if (mode?.type === 'edit') return roost.edit(mode.message, text.trim())
+  if (files.length === 0) await roost.send(chat, text.trim(), mode?.message)
   for (const file of files) {
     const caption = file === files.at(-1) ? text.trim() : ''
     const replyTo = file === files[0] ? mode?.message : undefined
-    const attachment = { ...(await file.ready), text: caption, replyTo }
-    await roost.send(chat, { type: 'file', ...attachment }, options)
+    await roost.sendFile(chat, { ...(await file.ready), text: caption }, replyTo)
     onStored([file])
   }
 }

@@ -1,8 +1,8 @@
 import { createContext } from 'react'
-import type { MessageView } from 'roost-sdk-js'
+import type { Message } from 'roost-sdk-js'
 
 /** A reply or edit in progress in the composer. */
-export type ComposerMode = { type: 'reply' | 'edit'; message: MessageView }
+export type ComposerMode = { type: 'reply' | 'edit'; message: Message }
 
 /**
  * Whether the user can send to the open chat. This also covers replies, reactions, edits and

@@ -2,29 +2,38 @@
 
 import { type DragEvent, type ReactNode, useEffect, useRef, useState } from 'react'
 import {
-  type ChatView,
-  GroupRole,
+  type Chat,
+  type Group,
   isGroup,
   isServiceAccount,
-  type MessageView,
+  type Message,
   type Roost,
   SYSTEM_CHAT,
 } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { declineRequest, setBlocked } from '../chat_actions'
 import { TypingLabel } from '../chat_list/chat_list'
-import { ErrorMessage, useAsyncAction } from '../components/async_action'
 import { Avatar } from '../components/avatar'
 import { Banners, NotificationOffer } from '../components/banners'
 import { useFocusFallback } from '../components/focus_fallback'
 import { BackButton, Icon, IconButton } from '../components/icon'
-import { displayName, formatPhoneNumber, isOfficial, isTrusted, shortName } from '../display_names'
+import {
+  displayName,
+  formatPhoneNumber,
+  isDirectChat,
+  isOfficial,
+  isTrusted,
+  shortName,
+} from '../display_names'
 import {
   affectsChat,
+  roleOf,
   useChat,
   useConnection,
   useDisplayName,
-  useMembers,
+  useGroup,
   useMuteEnd,
+  useProfile,
   useQuery,
   useRoost,
 } from '../hooks'
@@ -39,7 +48,7 @@ import { loadEditDraft, saveEditDraft } from './draft'
 import { SelectionBar, SelectionContext, useSelection } from './selection'
 import { Timeline } from './timeline'
 
-/** Interval at which the open chat's name and avatar are refetched. */
+/** Interval at which the profile of the open chat's user is refetched. */
 const PROFILE_REFRESH_INTERVAL_MS = 50_000
 /**
  * Number of extra messages to load when looking for the first unread one. Group events can be
@@ -53,28 +62,29 @@ const FOCUS_FALLBACKS = matchMedia('(pointer: coarse)').matches
 
 export function Conversation({
   chat,
-  focusSortKey,
+  focusId,
   typing,
 }: {
   chat: string
-  focusSortKey?: number
+  focusId?: number
   typing?: string
 }): ReactNode {
   const view = useChat(chat)
   const [mode, setMode] = useComposerMode(chat)
-  const [firstUnread, setFirstUnread] = useState<{ count: number; sortKey: number }>()
+  const [firstUnread, setFirstUnread] = useState<{ count: number; localId: number }>()
   const roost = useRoost()
   // The unread divider stays until the chat is closed.
   useEffect(() => {
     if (!view || firstUnread) return
-    void roost
-      .getMessages(chat, view.unread > 0 ? view.unread + SYSTEM_EVENTS_MAX : 1)
-      .then((messages) => {
-        const first = messages.filter(({ content }) => content.type !== 'group').at(-view.unread)
-        setFirstUnread({ count: view.unread, sortKey: first?.sortKey ?? 0 })
-      })
+    attempt(async () => {
+      const { unread } = view
+      const messages = unread > 0 ? await roost.getMessages(chat, unread + SYSTEM_EVENTS_MAX) : []
+      const first = messages.find(({ isUnread }) => isUnread)
+      setFirstUnread({ count: first ? unread : 0, localId: first?.localId ?? 0 })
+    })
   }, [view, firstUnread, roost, chat])
   useEffect(() => {
+    if (!isDirectChat(chat)) return
     roost.refreshProfile(chat)
     const timer = setInterval(
       () => document.hidden || roost.refreshProfile(chat),
@@ -86,19 +96,20 @@ export function Conversation({
   const briefName = shortName(chat, view?.profile)
   const attachments = useAttachments(chat)
   const isSessionEnded = useConnection().type === 'ended'
-  const role = useMembers(view?.onlyAdminsPost ? chat : '')?.find(
-    ({ user }) => user === roost.account?.user,
-  )?.role
-  const muteEndsMs = useMuteEnd(chat)
-  const isReadOnly = role === GroupRole.MEMBER || muteEndsMs !== undefined
+  const group = useGroup(chat)
+  const muteEndsMs = useMuteEnd(group)
+  const isReadOnly =
+    muteEndsMs !== undefined ||
+    (group?.onlyAdminsPost && roleOf(group, roost.account?.user) === 'member')
   const canSend =
     view !== undefined &&
     !isReadOnly &&
     !isSessionEnded &&
     !view.hasLeft &&
     !view.isMessageRequest &&
-    !view.profile?.isBlocked &&
+    !view.profile.isBlocked &&
     chat !== SYSTEM_CHAT
+  const returnedMember = view?.excludedMembers.find((user) => roleOf(group, user))
   const selection = useSelection()
   const drop = useFileDrop(attachments, canSend)
   const section = useRef<HTMLElement>(null)
@@ -107,10 +118,10 @@ export function Conversation({
     <section ref={section} className="conversation" aria-label={name} {...drop.handlers}>
       <CanSendContext value={canSend}>
         <SelectionContext value={selection}>
-          {selection.sortKeys.length > 0 ? (
+          {selection.localIds.length > 0 ? (
             <SelectionBar chat={chat} />
           ) : (
-            <Header chat={chat} view={view} typing={typing} />
+            <Header chat={chat} view={view} group={group} typing={typing} />
           )}
           <Banners />
           {!IS_EMBEDDED && canSend && view.hasSentMessage && <NotificationOffer />}
@@ -120,20 +131,18 @@ export function Conversation({
               name={briefName}
               firstUnread={firstUnread}
               isTyping={typing !== undefined}
-              focusSortKey={focusSortKey}
+              focusId={focusId}
               onComposerMode={setMode}
             />
           )}
         </SelectionContext>
       </CanSendContext>
-      {canSend && view.removals?.some(({ isInDoubt }) => isInDoubt) && (
-        <ReturnedMembers chat={view} />
-      )}
+      {canSend && returnedMember && <ReturnedMember id={returnedMember} />}
       {view?.hasLeft ? (
         <p className="hint">{strings.leftGroup}</p>
       ) : isSessionEnded ? (
         <p className="hint">{strings.signInToSend}</p>
-      ) : view?.profile?.isBlocked ? (
+      ) : view?.profile.isBlocked ? (
         <BlockedPrompt chat={chat} name={briefName} />
       ) : view?.isMessageRequest ? (
         <MessageRequestPrompt chat={chat} addedBy={view.addedBy} />
@@ -147,7 +156,7 @@ export function Conversation({
         // Editing uses a separate composer instance, so that it does not overwrite the draft.
         canSend && (
           <Composer
-            key={mode?.type === 'edit' ? mode.message.sortKey : 0}
+            key={mode?.type === 'edit' ? mode.message.localId : 0}
             chat={view}
             name={briefName}
             attachments={attachments}
@@ -167,22 +176,19 @@ export function Conversation({
 }
 
 /** Explains why messages are rejected after a restore has undone the removal of a member. */
-function ReturnedMembers({ chat: { id, removals = [] } }: { chat: ChatView }): ReactNode {
-  const members = useMembers(id) ?? []
-  const returned = removals.find(
-    ({ user, isInDoubt }) => isInDoubt && members.some((member) => member.user === user),
-  )
-  const name = useDisplayName(returned?.user ?? id)
-  return returned && <p className="hint">{strings.memberReturned(name)}</p>
+function ReturnedMember({ id }: { id: string }): ReactNode {
+  return <p className="hint">{strings.memberReturned(useDisplayName(id))}</p>
 }
 
 function Header({
   chat,
   view,
+  group,
   typing,
 }: {
   chat: string
-  view?: ChatView
+  view?: Chat
+  group?: Group
   typing?: string
 }): ReactNode {
   const [isSearching, setSearching] = useState(false)
@@ -204,7 +210,7 @@ function Header({
             </button>
           </h1>
           <small className={typing ? 'truncate highlight' : 'truncate'}>
-            {view && <Subtitle chat={view} typing={typing} />}
+            {view && <Subtitle chat={view} group={group} typing={typing} />}
           </small>
         </div>
       </div>
@@ -232,13 +238,15 @@ function useComposerMode(
   useEffect(() => {
     const draft = loadEditDraft(roost, chat)
     if (!draft) return
-    void findMessage(roost, chat, draft.sortKey).then((message) =>
-      message ? setMode((mode) => mode ?? { type: 'edit', message }) : saveEditDraft(roost, chat),
-    )
+    attempt(async () => {
+      const message = await findMessage(roost, chat, draft.localId)
+      if (message) setMode((mode) => mode ?? { type: 'edit', message })
+      else saveEditDraft(roost, chat)
+    })
   }, [roost, chat])
-  const sortKey = mode?.message.sortKey ?? 0
+  const localId = mode?.message.localId ?? 0
   const isDeleted = async (): Promise<boolean> => {
-    if (!mode || (await findMessage(roost, chat, sortKey))) return false
+    if (!mode || (await findMessage(roost, chat, localId))) return false
     saveEditDraft(roost, chat)
     return true
   }
@@ -247,7 +255,7 @@ function useComposerMode(
     setMode(newMode)
   }
   return [
-    useQuery(`${chat} ${sortKey}`, isDeleted, affectsChat(chat)) ? undefined : mode,
+    useQuery(`${chat} ${localId}`, isDeleted, affectsChat(chat)) ? undefined : mode,
     changeMode,
   ]
 }
@@ -256,10 +264,10 @@ function useComposerMode(
 async function findMessage(
   roost: Roost,
   chat: string,
-  sortKey: number,
-): Promise<MessageView | undefined> {
-  const [message] = await roost.getMessagesFrom(chat, sortKey, 1)
-  return message?.sortKey === sortKey && message.content.type !== 'deleted' ? message : undefined
+  localId: number,
+): Promise<Message | undefined> {
+  const message = await roost.getMessage(chat, localId)
+  return message?.content.type === 'deleted' ? undefined : message
 }
 
 /** Accepts files dropped onto the conversation. */
@@ -288,23 +296,25 @@ function useFileDrop(
 
 /** The header's subtitle: presence, phone number or group members. */
 function Subtitle({
-  chat: { id, profile },
+  chat: { id, profile, hasLeft },
+  group,
   typing,
 }: {
-  chat: ChatView
+  chat: Chat
+  group?: Group
   typing?: string
 }): ReactNode {
   const me = useRoost().account?.user
-  const members = useMembers(id) ?? []
-  const presenceLabel = usePresenceLabel(id, Boolean(profile?.isSubscribed && !profile.isBlocked))
-  if (profile?.isBlocked) return strings.blocked
+  const members = (!hasLeft && group?.members) || []
+  const presenceLabel = usePresenceLabel(profile)
+  if (profile.isBlocked) return strings.blocked
   if (typing) return <TypingLabel chat={id} user={typing} />
   if (id === SYSTEM_CHAT) return strings.aboutAccount
   if (isServiceAccount(id)) return isOfficial(id, profile) && strings.officialAccount
   if (!isGroup(id))
     return isTrusted(id, profile)
       ? presenceLabel ||
-          ((profile?.contactName || profile?.name) && <bdi>{formatPhoneNumber(id)}</bdi>)
+          ((profile.contactName || profile.name) && <bdi>{formatPhoneNumber(id)}</bdi>)
       : strings.notInContacts
   if (members.length > MEMBER_NAMES_MAX) return strings.memberCount(members.length)
   const otherMembers = members
@@ -319,7 +329,7 @@ const MEMBER_NAMES_MAX = 8
 function MemberName({ id }: { id: string }): ReactNode {
   return (
     <>
-      <bdi>{shortName(id, useChat(id)?.profile)}</bdi>,{' '}
+      <bdi>{shortName(id, useProfile(id))}</bdi>,{' '}
     </>
   )
 }
@@ -327,7 +337,6 @@ function MemberName({ id }: { id: string }): ReactNode {
 /** Prompt for a message request: a stranger sent a message or added this user to a group. */
 function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: string }): ReactNode {
   const roost = useRoost()
-  const action = useAsyncAction()
   const decline = (): Promise<void> => declineRequest(roost, chat).then(() => navigateBack('#'))
   const blockAndLeave = (user: string): Promise<void> =>
     setBlocked(roost, user, true).then(() => navigateBack('#'))
@@ -340,16 +349,15 @@ function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: strin
             ? strings.groupRequest
             : strings.existingGroupRequest}
       </p>
-      <ErrorMessage text={action.error} />
       <div>
-        <button type="button" className="button danger" onClick={() => action.run(decline)}>
+        <button type="button" className="button danger" onClick={() => attempt(decline)}>
           {isGroup(chat) ? strings.leave : strings.block}
         </button>
         {addedBy && (
           <button
             type="button"
             className="button danger"
-            onClick={() => action.run(() => blockAndLeave(addedBy))}
+            onClick={() => attempt(() => blockAndLeave(addedBy))}
           >
             {strings.blockAndLeave}
           </button>
@@ -357,7 +365,7 @@ function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: strin
         <button
           type="button"
           className="button primary"
-          onClick={() => void roost.updateChat(chat, { isMessageRequest: false })}
+          onClick={() => attempt(() => roost.updateChat(chat, { isMessageRequest: false }))}
         >
           {strings.accept}
         </button>
@@ -368,15 +376,13 @@ function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: strin
 
 function BlockedPrompt({ chat, name }: { chat: string; name: string }): ReactNode {
   const roost = useRoost()
-  const action = useAsyncAction()
   return (
     <div className="prompt">
       <p>{strings.youBlocked(name)}</p>
-      <ErrorMessage text={action.error} />
       <button
         type="button"
         className="button"
-        onClick={() => action.run(() => setBlocked(roost, chat, false))}
+        onClick={() => attempt(() => setBlocked(roost, chat, false))}
       >
         {strings.unblock}
       </button>

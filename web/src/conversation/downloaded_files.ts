@@ -1,20 +1,22 @@
 /** Access to downloaded files. */
 
 import { useEffect, useState } from 'react'
-import type { MessageView } from 'roost-sdk-js'
+import type { Message } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { useRoost } from '../hooks'
 
 /** Returns an object URL for a message's file, if it is needed and on this device. */
-export function useFileUrl(message: MessageView | undefined, isNeeded = true): string | undefined {
+export function useFileUrl(message: Message | undefined, isNeeded = true): string | undefined {
   const roost = useRoost()
-  const { chat = '', sortKey = 0, content } = message ?? {}
+  const { chat = '', localId = 0, content } = message ?? {}
   const isDownloaded = isNeeded && content?.type === 'file' && content.file.isDownloaded
   const [url, setUrl] = useState<string>()
   useEffect(() => {
     if (!isDownloaded) return
     let isCancelled = false
     let objectUrl = ''
-    void roost.getFile({ chat, sortKey }).then((file) => {
+    attempt(async () => {
+      const file = await roost.getFile({ chat, localId })
       if (!file || isCancelled) return
       objectUrl = URL.createObjectURL(file)
       setUrl(objectUrl)
@@ -24,7 +26,7 @@ export function useFileUrl(message: MessageView | undefined, isNeeded = true): s
       setUrl(undefined)
       URL.revokeObjectURL(objectUrl)
     }
-  }, [roost, chat, sortKey, isDownloaded])
+  }, [roost, chat, localId, isDownloaded])
   return isDownloaded ? url : undefined
 }
 

@@ -5,9 +5,9 @@
  */
 
 import { useCallback, useEffect, useRef, useState } from 'react'
-import type { ChatView, Roost } from 'roost-sdk-js'
+import type { Chat, Roost } from 'roost-sdk-js'
 import { useRoost } from '../hooks'
-import { withStorage } from '../web_storage'
+import { storageKey, withStorage } from '../web_storage'
 
 /** Delay after the last keystroke before a draft is stored. */
 const DEBOUNCE_MS = 500
@@ -18,11 +18,11 @@ const DEBOUNCE_MS = 500
  * @param onReplaced Called when the stored draft changes in any other way, such as in another tab.
  */
 export function useDraft(
-  { id, draft = '' }: ChatView,
+  { id, draft }: Chat,
   onReplaced: (oldText: string, newText: string) => void,
 ): [string, (text: string | undefined) => void] {
   const roost = useRoost()
-  const key = keyPrefix(roost.account?.user) + id
+  const key = draftKey(roost, id)
   const [recoveredDraft] = useState(
     () => withStorage('localStorage', (storage) => storage.getItem(key)) ?? undefined,
   )
@@ -30,25 +30,28 @@ export function useDraft(
   const timer = useRef<ReturnType<typeof setTimeout>>(undefined)
   const lastRead = useRef(draft)
   const lastWritten = useRef<string>(undefined)
-  const flush = useCallback(async () => {
+  const flush = useCallback((): unknown => {
     const text = pendingText.current
     if (text === undefined) return
     pendingText.current = undefined
-    if (text !== lastRead.current) lastWritten.current = text
-    await roost.updateChat(id, { draft: text || undefined })
-    withStorage(
-      'localStorage',
-      (storage) => storage.getItem(key) === text && storage.removeItem(key),
-    )
+    const forget = () =>
+      withStorage(
+        'localStorage',
+        (storage) => storage.getItem(key) === text && storage.removeItem(key),
+      )
+    if (text === lastRead.current && lastWritten.current === undefined) return forget()
+    lastWritten.current = text === lastRead.current ? undefined : text
+    // If the write fails, the draft stays in `localStorage`.
+    return roost.updateChat(id, { draft: text }).then(forget, console.warn)
   }, [roost, id, key])
   useEffect(() => {
-    void flush()
+    flush()
     addEventListener('blur', flush)
     document.addEventListener('visibilitychange', flush)
     return () => {
       removeEventListener('blur', flush)
       document.removeEventListener('visibilitychange', flush)
-      void flush()
+      flush()
     }
   }, [flush])
   useEffect(() => {
@@ -64,21 +67,21 @@ export function useDraft(
       text === undefined ? storage.removeItem(key) : storage.setItem(key, text),
     )
     clearTimeout(timer.current)
-    timer.current = setTimeout(flush, DEBOUNCE_MS)
+    timer.current = setTimeout(flush, text ? DEBOUNCE_MS : 0)
   }
   return [recoveredDraft ?? draft, setDraft]
 }
 
 /** An edit that the user has not saved yet. */
 interface EditDraft {
-  /** The `sortKey` of the edited message. */
-  sortKey: number
+  /** The `localId` of the edited message. */
+  localId: number
   text: string
 }
 
 /** Returns a chat's unsaved edit. Each tab has its own, which lasts until the tab is closed. */
 export function loadEditDraft(roost: Roost, chat: string): EditDraft | undefined {
-  const key = keyPrefix(roost.account?.user) + chat
+  const key = draftKey(roost, chat)
   return withStorage(
     'sessionStorage',
     (storage) => JSON.parse(storage.getItem(key) ?? 'null') ?? undefined,
@@ -87,19 +90,11 @@ export function loadEditDraft(roost: Roost, chat: string): EditDraft | undefined
 
 /** Stores a chat's unsaved edit, or deletes it if `draft` is undefined. */
 export function saveEditDraft(roost: Roost, chat: string, draft?: EditDraft): void {
-  const key = keyPrefix(roost.account?.user) + chat
+  const key = draftKey(roost, chat)
   withStorage('sessionStorage', (storage) =>
     draft ? storage.setItem(key, JSON.stringify(draft)) : storage.removeItem(key),
   )
 }
 
-/** Deletes a user's unsaved edits, and the drafts that have not reached the store. */
-export function clearPendingDrafts(user: string | undefined): void {
-  for (const name of ['localStorage', 'sessionStorage'] as const)
-    withStorage(name, (storage) => {
-      for (const key of Object.keys(storage))
-        if (key.startsWith(keyPrefix(user))) storage.removeItem(key)
-    })
-}
-
-const keyPrefix = (user: string | undefined): string => `roost-draft ${user} `
+const draftKey = (roost: Roost, chat: string): string =>
+  storageKey(`draft ${chat}`, roost.account?.user)

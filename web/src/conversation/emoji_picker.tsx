@@ -2,6 +2,7 @@
 
 import { type KeyboardEvent, type ReactNode, Suspense, useEffect, useRef, useState } from 'react'
 import { isEmoji } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { IconButton } from '../components/icon'
 import { onDemand } from '../components/on_demand'
 import { strings } from '../i18n'
@@ -41,7 +42,7 @@ export function EmojiButton({ onSelect }: { onSelect: (emoji: string) => void })
 
 /** Picks a reaction. The input accepts emoji that the grid lacks, such as those with skin tones. */
 export function EmojiDialog(props: {
-  onSelect: (emoji: string) => void
+  onSelect: (emoji: string) => unknown
   onClose: () => void
 }): ReactNode {
   const dialog = useRef<HTMLDialogElement>(null)
@@ -50,7 +51,7 @@ export function EmojiDialog(props: {
   const select = (emoji: string): void => {
     if (!emoji || !isEmoji(emoji)) return
     close()
-    props.onSelect(emoji)
+    attempt(() => props.onSelect(emoji))
   }
   return (
     <dialog

@@ -1,7 +1,8 @@
 /** Image and file messages in each state: transferring, downloaded or expired. */
 
 import { type ReactNode, Suspense, useEffect, useState } from 'react'
-import { type FileInfo, isImage, type MessageView, mediaKind } from 'roost-sdk-js'
+import { type FileMetadata, isImage, type Message, mediaKind } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { Icon } from '../components/icon'
 import { onDemand } from '../components/on_demand'
 import { useThumbnailUrl } from '../components/thumbnail_url'
@@ -19,7 +20,7 @@ import { isUploadPending, ProgressRing, useProgress } from './transfer_progress'
  * accepted by the server.
  */
 export function FileBody(props: {
-  message: MessageView
+  message: Message
   isPending: boolean
   children: ReactNode
 }): ReactNode {
@@ -34,8 +35,8 @@ export function FileBody(props: {
 }
 
 interface BodyProps {
-  message: MessageView
-  file: FileInfo
+  message: Message
+  file: FileMetadata
   text: string
   isPending: boolean
   /** The timestamp and tick. */
@@ -87,7 +88,7 @@ function ImageBody({ message, file, text, isPending, children }: BodyProps): Rea
     !file.isDownloaded && !file.isExpired && (progress !== undefined || isRequested)
   const download = (): void => {
     setRequested(true)
-    void roost.download(message)
+    attempt(() => roost.download(message))
   }
   const label = text ? `${strings.openPhoto}: ${excerpt(text)}` : strings.openPhoto
   const src = imageUrl ?? thumbnail
@@ -111,14 +112,14 @@ function ImageBody({ message, file, text, isPending, children }: BodyProps): Rea
             type="button"
             className="open"
             aria-label={label}
-            onClick={() => navigate(imagePath(message.chat, message.sortKey))}
+            onClick={() => navigate(imagePath(message.chat, message.localId))}
           />
         )}
         {isUploading && isPending && (
           <ProgressRing
             progress={progress ?? 0}
             label={strings.cancelFile(strings.photo)}
-            onPress={() => void roost.deleteLocally(message)}
+            onPress={() => roost.deleteLocally(message)}
           />
         )}
         {isDownloading && <ProgressRing progress={progress ?? 0} />}
@@ -162,11 +163,11 @@ function DocumentBody({ message, file, text, children }: BodyProps): ReactNode {
   useEffect(() => {
     if (!isRequested || !isDownloaded) return
     setRequested(false)
-    void roost.getFile(message).then((content) => content && saveBlob(content, file.name))
+    attempt(() => roost.getFile(message).then((content) => content && saveBlob(content, file.name)))
   }, [isRequested, isDownloaded])
   const handlePress = (): void => {
     setRequested(true)
-    if (!isDownloaded) void roost.download(message)
+    if (!isDownloaded) attempt(() => roost.download(message))
   }
   const details =
     progress !== undefined && (isUploading || isDownloading)
@@ -179,7 +180,7 @@ function DocumentBody({ message, file, text, children }: BodyProps): ReactNode {
           <ProgressRing
             progress={progress ?? 0}
             label={strings.cancelFile(file.name)}
-            onPress={() => void roost.deleteLocally(message)}
+            onPress={() => roost.deleteLocally(message)}
           />
         ) : isDownloading ? (
           <ProgressRing progress={progress ?? 0} />

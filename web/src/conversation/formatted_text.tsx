@@ -1,9 +1,9 @@
 /** Inline markup in message text: code, links, mentions, bold, italics and strikethrough. */
 
-import { Fragment, type ReactNode } from 'react'
+import { createContext, Fragment, type ReactNode, use } from 'react'
 import { isEmoji } from 'roost-sdk-js'
 import { fullUserLabel, shortName } from '../display_names'
-import { affectsChat, useQuery, useRoost } from '../hooks'
+import { affectsProfiles, roleOf, useGroup, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
 
 /**
@@ -73,10 +73,19 @@ function renderSpan(
   )
 }
 
-/** Uses only cached profiles, so that a sender cannot make this device look up arbitrary users. */
+/** The chat whose text is being rendered. */
+export const MentionChatContext = createContext('')
+
+/** Names only the people in the chat, so that a sender cannot make this device look up others. */
 function Mention({ user }: { user: string }): ReactNode {
+  const chat = use(MentionChatContext)
+  const isInChat = roleOf(useGroup(chat), user) !== undefined || user === chat
   const isMe = useRoost().account?.user === user
-  const profile = useQuery(user, (roost) => roost.getCachedProfile(user), affectsChat(user))
+  const profile = useQuery(
+    `${user} ${isInChat}`,
+    async (roost) => (isInChat ? roost.getCachedProfile(user) : undefined),
+    affectsProfiles([user]),
+  )
   return (
     <bdi className={isMe ? 'mention own' : 'mention'} title={fullUserLabel(user)}>
       @{isMe ? strings.you : shortName(user, profile)}

@@ -1,7 +1,7 @@
 /** Full-screen viewer for a chat's images. */
 
 import { type KeyboardEvent, type ReactNode, useEffect, useRef, useState } from 'react'
-import { isImage, type MessageView, type Roost } from 'roost-sdk-js'
+import { isImage, type Message, type Roost } from 'roost-sdk-js'
 import { Icon, IconButton } from '../components/icon'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { excerpt } from '../excerpt'
@@ -16,43 +16,45 @@ const SCANNED_MESSAGES_MAX = 2_000
 /** Height-to-width ratio above which an image scrolls instead of shrinking to fit. */
 const TALL_IMAGE_RATIO = 2.6
 
-const getThumbnail = ({ content }: MessageView): Uint8Array | undefined =>
+const getThumbnail = ({ content }: Message): Uint8Array | undefined =>
   content.type === 'file' ? content.file.thumbnail : undefined
 
-const isViewable = ({ content }: MessageView): boolean =>
+const isViewable = ({ content }: Message): boolean =>
   content.type === 'file' && Boolean(content.file.isDownloaded) && isImage(content.file)
 
 /** The viewer has its own route, so that the back button closes it. */
 export default function ImageViewer({
   chat,
-  sortKey,
+  localId,
 }: {
   chat: string
-  sortKey: number
+  localId: number
 }): ReactNode {
-  const message = useMessage(chat, sortKey)
+  const message = useMessage(chat, localId)
   const isUnavailable = message !== undefined && !isViewable(message)
-  useEffect(() => void (isUnavailable && navigateBack(chatPath(chat))), [isUnavailable, chat])
+  useEffect(() => {
+    if (isUnavailable) navigateBack(chatPath(chat))
+  }, [isUnavailable, chat])
   return (
     message &&
     !isUnavailable && <Gallery message={message} onClose={() => navigateBack(chatPath(chat))} />
   )
 }
 
-function Gallery({ message, onClose }: { message: MessageView; onClose: () => void }): ReactNode {
+function Gallery({ message, onClose }: { message: Message; onClose: () => void }): ReactNode {
   const dialog = useRef<HTMLDialogElement>(null)
-  const [sortKey, setSortKey] = useState(message.sortKey)
-  const findImages = async (roost: Roost): Promise<MessageView[]> => {
+  const [localId, setLocalId] = useState(message.localId)
+  const findImages = async (roost: Roost): Promise<Message[]> => {
     const messages = await roost.getMessages(message.chat, SCANNED_MESSAGES_MAX)
     return messages.filter(isViewable)
   }
   const chatImages = useQuery(message.chat, findImages, affectsChat(message.chat))
-  const images = chatImages?.some(({ sortKey }) => sortKey === message.sortKey)
+  const images = chatImages?.some(({ localId }) => localId === message.localId)
     ? chatImages
     : [message]
   const currentIndex = Math.max(
     0,
-    images.findIndex((image) => image.sortKey === sortKey),
+    images.findIndex((image) => image.localId === localId),
   )
   const current = images[currentIndex] ?? message
   useEffect(() => {
@@ -64,7 +66,7 @@ function Gallery({ message, onClose }: { message: MessageView; onClose: () => vo
   }, [])
   const step = (delta: number): void => {
     const next = images[currentIndex + delta]
-    if (next) setSortKey(next.sortKey)
+    if (next) setLocalId(next.localId)
   }
   const handleKeyDown = (event: KeyboardEvent): void => {
     const nextKey = document.documentElement.dir === 'rtl' ? 'ArrowLeft' : 'ArrowRight'
@@ -85,11 +87,11 @@ function Gallery({ message, onClose }: { message: MessageView; onClose: () => vo
         <div className="filmstrip">
           {images.map((image, index) => (
             <Thumbnail
-              key={image.sortKey}
+              key={image.localId}
               message={image}
               label={strings.photoPosition(index + 1, images.length)}
               isCurrent={index === currentIndex}
-              onPress={() => setSortKey(image.sortKey)}
+              onPress={() => setLocalId(image.localId)}
             />
           ))}
         </div>
@@ -98,23 +100,19 @@ function Gallery({ message, onClose }: { message: MessageView; onClose: () => vo
   )
 }
 
-function CurrentImage({
-  message,
-  onClose,
-}: {
-  message: MessageView
-  onClose: () => void
-}): ReactNode {
+function CurrentImage({ message, onClose }: { message: Message; onClose: () => void }): ReactNode {
   const me = useRoost().account?.user
   const name = useDisplayName(message.author)
   const url = useFileUrl(message)
   const thumbnail = useThumbnailUrl(getThumbnail(message))
-  const { content, author, timestampMs, chat, sortKey } = message
-  const forward = (): void => replaceRoute(forwardPath(chat, [sortKey]))
+  const { content, author, timestampMs, chat, localId } = message
+  const forward = (): void => replaceRoute(forwardPath(chat, [localId]))
   // The elements are reused from one image to the next, which preserves keyboard focus.
   const figure = useRef<HTMLElement>(null)
   // biome-ignore lint/correctness/useExhaustiveDependencies: resets the scroll for each image
-  useEffect(() => void figure.current?.scrollTo(0, 0), [sortKey, url])
+  useEffect(() => {
+    figure.current?.scrollTo(0, 0)
+  }, [localId, url])
   if (content.type !== 'file') return null
   const { width = 0, height = 0 } = content.file
   return (
@@ -150,7 +148,7 @@ function CurrentImage({
         <img src={url ?? thumbnail} alt={excerpt(content.text) || strings.photo} />
         {content.text && (
           <figcaption dir="auto">
-            <MessageText key={sortKey} text={content.text} />
+            <MessageText key={localId} text={content.text} />
           </figcaption>
         )}
       </figure>
@@ -159,7 +157,7 @@ function CurrentImage({
 }
 
 function Thumbnail(props: {
-  message: MessageView
+  message: Message
   label: string
   isCurrent: boolean
   onPress: () => void

@@ -4,15 +4,17 @@
  */
 
 import { type KeyboardEvent, type ReactNode, useState } from 'react'
-import { type ChatView, isGroup, isServiceAccount, type Roost } from 'roost-sdk-js'
+import { isServiceAccount, type Profile } from 'roost-sdk-js'
 import { Avatar } from '../components/avatar'
 import { displayName } from '../display_names'
-import { useQuery } from '../hooks'
+import { useGroup, useProfiles, useRoost } from '../hooks'
 import { strings } from '../i18n'
 
 const SUGGESTIONS_MAX = 5
 
-interface Member extends Pick<ChatView, 'id' | 'profile'> {
+interface Member {
+  id: string
+  profile: Profile
   /**
    * The text after `@` in the composer: the member's public name if it is unique, or else their id.
    * It is sent as is if the user changes it, so it must never be the private contact name.
@@ -35,7 +37,7 @@ export function useMentions(
   caret: number,
   insert: (text: string, replacedLength: number) => void,
 ): Mentions {
-  const members = useMentionable(isGroup(chat) && text.includes('@') ? chat : '')
+  const members = useMentionable(text.includes('@') ? chat : '')
   const [choice, setChoice] = useState({ text, index: 0 })
   const index = choice.text === text ? choice.index : 0
   const query = /(?:^|\s)@(\S{0,60})$/.exec(text.slice(0, caret))?.[1]
@@ -83,33 +85,20 @@ function isSuggested({ id, profile, label }: Member, query: string): boolean {
 }
 
 function useMentionable(group: string): Member[] {
-  const fetchIds = async (roost: Roost) =>
-    group ? (await roost.accounts.getGroup({ group })).members.map(({ user }) => user) : []
-  const ids = useQuery(group, fetchIds, () => false) ?? []
-  const fetchMembers = async (roost: Roost): Promise<Member[]> => {
-    const others = ids.filter((id) => id !== roost.account?.user && !isServiceAccount(id))
-    const people = await Promise.all(others.map((id) => roost.getChat(id)))
-    const names = people.map(({ id, profile }) =>
-      displayName(id, profile && { ...profile, contactName: '' }),
-    )
-    return people.map(({ id, profile }, index) => {
-      const name = profile?.name || ''
-      // A name that starts like a user id could redirect another member's mentions, and one that
-      // starts with a digit could capture a time.
-      const isUnique =
-        names.indexOf(name) === index &&
-        names.lastIndexOf(name) === index &&
-        !/^(\+|\p{N}|user\b)/u.test(name)
-      return { id, profile, label: isUnique ? name : id }
-    })
-  }
-  return (
-    useQuery(
-      ids.join(),
-      fetchMembers,
-      (event) => event.type === 'changed' && event.chats.some((id) => ids.includes(id)),
-    ) ?? []
-  )
+  const me = useRoost().account?.user
+  const ids = useGroup(group)?.members.map(({ user }) => user) ?? []
+  const profiles = useProfiles(ids.filter((id) => id !== me && !isServiceAccount(id))) ?? []
+  return profiles.map((profile) => {
+    const { id, name, isNameAmbiguous } = profile
+    // A name that starts like a user id could redirect another member's mentions, and one that
+    // starts with a digit could capture a time.
+    const isUnique =
+      name !== '' &&
+      !isNameAmbiguous &&
+      !profiles.some((other) => other.id !== id && other.name === name) &&
+      !/^(\+|\p{N}|user\b)/u.test(name)
+    return { id, profile, label: isUnique ? name : id }
+  })
 }
 
 function encodeMentions(text: string, members: Member[]): string {

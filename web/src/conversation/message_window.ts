@@ -4,7 +4,8 @@
  */
 
 import { type RefObject, useCallback, useEffect, useLayoutEffect, useRef, useState } from 'react'
-import type { MessageView } from 'roost-sdk-js'
+import type { Message } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { useMessages, useRoost } from '../hooks'
 
 /** Number of messages loaded at a time. */
@@ -23,12 +24,12 @@ const TOP_MARGIN_MIN_PX = 96
 
 interface WindowRange {
   limit: number
-  /** Only messages before this sort key are rendered. */
-  before: number
+  /** If set, only messages before this sort key are rendered. */
+  before?: string
 }
 
 export interface MessageWindow {
-  messages?: MessageView[]
+  messages?: Message[]
   hasOlder: boolean
   /** Whether the newest message is visible. */
   isAtEnd: boolean
@@ -36,21 +37,21 @@ export interface MessageWindow {
   onScroll: () => void
 }
 
-/** `focusSortKey` is the message to show first: a search result or the first unread message. */
+/** `focusId` is the message to show first: a search result or the first unread message. */
 export function useMessageWindow(
   chat: string,
   scroller: RefObject<HTMLElement | null>,
-  focusSortKey?: number,
+  focusId?: number,
 ): MessageWindow {
   const roost = useRoost()
-  const [range, setRange] = useState<WindowRange>({ limit: PAGE_SIZE, before: Infinity })
+  const [range, setRange] = useState<WindowRange>({ limit: PAGE_SIZE })
   const [isAtEnd, setAtEnd] = useState(true)
   const messages = useMessages(chat, range.limit, range.before)
-  const scrollTarget = useRef(focusSortKey)
+  const scrollTarget = useRef(focusId)
   const shouldScrollToEnd = useRef(false)
   const isLoadingNewer = useRef(false)
   const hasOlder = messages !== undefined && messages.length >= range.limit
-  const saveAnchor = useScrollAnchor(scroller, range.before === Infinity)
+  const saveAnchor = useScrollAnchor(scroller, range.before === undefined)
 
   const loadOlder = (): void => {
     if (!hasOlder || !messages) return
@@ -62,19 +63,18 @@ export function useMessageWindow(
     )
   }
   const loadNewer = async (): Promise<void> => {
-    if (range.before === Infinity || !messages || isLoadingNewer.current) return
+    if (range.before === undefined || !messages || isLoadingNewer.current) return
     isLoadingNewer.current = true
     // The new range must overlap the rendered one, or there would be no message to anchor the
     // scroll position.
     const next = await roost.getMessagesFrom(
       chat,
-      Math.min(range.before, (messages.at(-1)?.sortKey ?? Infinity) + 1),
-      PAGE_SIZE,
+      messages.at(-1)?.sortKey ?? range.before,
+      PAGE_SIZE + 1,
     )
-    const last = next.at(-1)
     setRange({
       limit: Math.min(messages.length + PAGE_SIZE, RENDERED_MAX),
-      before: last && next.length === PAGE_SIZE ? last.sortKey + 1 : Infinity,
+      before: next[PAGE_SIZE]?.sortKey,
     })
     isLoadingNewer.current = false
   }
@@ -85,31 +85,29 @@ export function useMessageWindow(
     if (!element?.clientHeight) return
     // The newest message is at offset 0; older ones have negative offsets.
     const distanceFromEnd = -element.scrollTop
-    setAtEnd(range.before === Infinity && distanceFromEnd < AT_END_DISTANCE_PX)
+    setAtEnd(range.before === undefined && distanceFromEnd < AT_END_DISTANCE_PX)
     if (element.scrollHeight - element.clientHeight - distanceFromEnd < PREFETCH_DISTANCE_PX)
       loadOlder()
-    if (distanceFromEnd < PREFETCH_DISTANCE_PX) void loadNewer()
+    if (distanceFromEnd < PREFETCH_DISTANCE_PX) attempt(loadNewer)
   }
   // Check after each load, because one page of messages may not fill the viewport.
   // biome-ignore lint/correctness/useExhaustiveDependencies: runs once per loaded page
   useEffect(checkScrollPosition, [messages])
 
   useEffect(() => {
-    if (focusSortKey === undefined) return
-    scrollTarget.current = focusSortKey
+    if (focusId === undefined) return
+    scrollTarget.current = focusId
     shouldScrollToEnd.current = false
-    void roost.getMessagesFrom(chat, focusSortKey, PAGE_SIZE / 2).then((next) => {
-      const last = next.at(-1)
-      setRange({
-        limit: PAGE_SIZE,
-        before: last && next.length === PAGE_SIZE / 2 ? last.sortKey + 1 : Infinity,
-      })
+    attempt(async () => {
+      const target = await roost.getMessage(chat, focusId)
+      const next = target && (await roost.getMessagesFrom(chat, target.sortKey, PAGE_SIZE / 2 + 1))
+      setRange({ limit: PAGE_SIZE, before: next?.[PAGE_SIZE / 2]?.sortKey })
     })
-  }, [roost, chat, focusSortKey])
+  }, [roost, chat, focusId])
   useLayoutEffect(() => {
     const targetElement =
       scrollTarget.current !== undefined &&
-      scroller.current?.querySelector(`[data-sort-key="${scrollTarget.current}"]`)
+      scroller.current?.querySelector(`[data-local-id="${scrollTarget.current}"]`)
     if (!targetElement) return
     scrollTarget.current = undefined
     // Avoid `scrollIntoView`, which would also scroll the page that embeds `<roost-chat>`.
@@ -121,10 +119,11 @@ export function useMessageWindow(
   })
 
   const scrollToEnd = useCallback(() => {
-    void roost.getMessages(chat, 1).then(([newest]) => {
-      scrollTarget.current = newest?.sortKey
+    attempt(async () => {
+      const [newest] = await roost.getMessages(chat, 1)
+      scrollTarget.current = newest?.localId
       shouldScrollToEnd.current = true
-      setRange({ limit: PAGE_SIZE, before: Infinity })
+      setRange({ limit: PAGE_SIZE })
     })
   }, [roost, chat])
   const onScroll = (): void => {
@@ -150,26 +149,26 @@ function useScrollAnchor(
   scroller: RefObject<HTMLElement | null>,
   includesNewest: boolean,
 ): () => void {
-  const anchor = useRef<{ sortKey: string; top: number }>(undefined)
+  const anchor = useRef<{ localId: string; top: number }>(undefined)
   const saveAnchor = useCallback(() => {
     anchor.current = undefined
     const element = scroller.current
     if (!element || (includesNewest && element.scrollTop > -AT_END_DISTANCE_PX)) return
     const { top, height } = element.getBoundingClientRect()
-    const messages = [...element.querySelectorAll<HTMLElement>('[data-sort-key]')]
+    const messages = [...element.querySelectorAll<HTMLElement>('[data-local-id]')]
     const middle = messages.find(
       (message) => message.getBoundingClientRect().bottom > top + height / 2,
     )
     if (middle)
       anchor.current = {
-        sortKey: middle.dataset.sortKey ?? '',
+        localId: middle.dataset.localId ?? '',
         top: middle.getBoundingClientRect().top,
       }
   }, [scroller, includesNewest])
   useLayoutEffect(() => {
     const savedAnchor = anchor.current
     const message =
-      savedAnchor && scroller.current?.querySelector(`[data-sort-key="${savedAnchor.sortKey}"]`)
+      savedAnchor && scroller.current?.querySelector(`[data-local-id="${savedAnchor.localId}"]`)
     if (!message) return
     const shiftPx = message.getBoundingClientRect().top - savedAnchor.top
     if (Math.abs(shiftPx) > 1) scroller.current?.scrollBy({ top: shiftPx })

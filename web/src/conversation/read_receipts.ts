@@ -1,34 +1,29 @@
 import { type RefObject, use, useEffect, useState } from 'react'
-import type { ChatView } from 'roost-sdk-js'
+import type { Chat } from 'roost-sdk-js'
 import { OnScreenContext, useRoost } from '../hooks'
-import { closeNotifications } from '../notifications'
 
 /**
  * Marks the chat as read when the user opens it, and afterward whenever its newest message is
  * visible. Nothing is marked while the tab is in the background or a panel covers the conversation.
  */
 export function useReadReceipts(
-  chat: ChatView,
+  chat: Chat,
   view: RefObject<HTMLElement | null>,
   isAtEnd: boolean,
 ): void {
   const roost = useRoost()
-  const [lastSortKeyAtOpen] = useState(chat.lastSortKey)
+  const { id, unread, lastMessage } = chat
+  const lastId = lastMessage?.localId
+  const [lastIdAtOpen] = useState(lastId)
   const isVisible = useIsDisplayed(view) && (!IS_EMBEDDED || use(OnScreenContext))
-  const shouldMarkRead =
-    chat.unread > 0 &&
-    !chat.isMessageRequest &&
-    isVisible &&
-    (isAtEnd || chat.lastSortKey === lastSortKeyAtOpen)
-  const { id, lastSortKey } = chat
+  const shouldMarkRead = unread > 0 && isVisible && (isAtEnd || lastId === lastIdAtOpen)
   // If a message arrives right after a read mark, `shouldMarkRead` never renders as false.
   // biome-ignore lint/correctness/useExhaustiveDependencies: runs again for each new message
   useEffect(() => {
     if (!shouldMarkRead) return
     const markRead = (): void => {
       if (document.hidden || !document.hasFocus()) return
-      void roost.markRead(id)
-      void closeNotifications(id)
+      roost.markRead(id).catch(console.warn)
     }
     markRead()
     // Browsers fire these two events in either order when the user returns to the tab.
@@ -38,7 +33,7 @@ export function useReadReceipts(
       removeEventListener('focus', markRead)
       document.removeEventListener('visibilitychange', markRead)
     }
-  }, [roost, id, shouldMarkRead, lastSortKey])
+  }, [roost, id, shouldMarkRead, unread, lastId])
 }
 
 function useIsDisplayed(element: RefObject<HTMLElement | null>): boolean {

@@ -1,35 +1,33 @@
 /** Selecting several messages to forward or delete. */
 
 import { createContext, type ReactNode, use, useEffect, useState } from 'react'
-import { GroupRole, type MessageView } from 'roost-sdk-js'
+import type { Message } from 'roost-sdk-js'
 import { ConfirmDialog } from '../components/confirm_dialog'
 import { IconButton } from '../components/icon'
-import { useMembers, useMessagesByKey, useRoost } from '../hooks'
+import { roleOf, useGroup, useMessagesById, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { forwardPath, navigate } from '../routes'
 import { CanSendContext } from './composer_mode'
 
 interface Selection {
-  /** In ascending order. Empty unless the user is selecting. */
-  sortKeys: number[]
-  toggle: (sortKey: number) => void
+  /** Empty unless the user is selecting. */
+  localIds: number[]
+  toggle: (localId: number) => void
   clear: () => void
 }
 
-export const SelectionContext = createContext<Selection>({ sortKeys: [], toggle() {}, clear() {} })
+export const SelectionContext = createContext<Selection>({ localIds: [], toggle() {}, clear() {} })
 
 export function useSelection(): Selection {
-  const [sortKeys, setSortKeys] = useState<number[]>([])
-  const toggle = (sortKey: number): void =>
-    setSortKeys((keys) =>
-      keys.includes(sortKey)
-        ? keys.filter((key) => key !== sortKey)
-        : [...keys, sortKey].sort((a, b) => a - b),
+  const [localIds, setLocalIds] = useState<number[]>([])
+  const toggle = (localId: number): void =>
+    setLocalIds((keys) =>
+      keys.includes(localId) ? keys.filter((key) => key !== localId) : [...keys, localId],
     )
-  return { sortKeys, toggle, clear: () => setSortKeys([]) }
+  return { localIds, toggle, clear: () => setLocalIds([]) }
 }
 
-export const canForward = ({ content }: MessageView): boolean =>
+export const canForward = ({ content }: Message): boolean =>
   content.type === 'text' ||
   content.type === 'custom' ||
   (content.type === 'file' && content.file.isDownloaded === true)
@@ -37,8 +35,8 @@ export const canForward = ({ content }: MessageView): boolean =>
 /** Covers the conversation's header while messages are selected. */
 export function SelectionBar({ chat }: { chat: string }): ReactNode {
   const roost = useRoost()
-  const { sortKeys, clear } = use(SelectionContext)
-  const messages = useMessagesByKey(chat, sortKeys) ?? []
+  const { localIds, clear } = use(SelectionContext)
+  const messages = useMessagesById(chat, localIds) ?? []
   const [isDeleting, setDeleting] = useState(false)
   useEffect(() => {
     const handleKeyDown = ({ key }: KeyboardEvent) => key === 'Escape' && !isDeleting && clear()
@@ -46,17 +44,17 @@ export function SelectionBar({ chat }: { chat: string }): ReactNode {
     return () => removeEventListener('keydown', handleKeyDown)
   })
   const forward = (): void => {
-    navigate(forwardPath(chat, sortKeys))
+    navigate(forwardPath(chat, localIds))
     clear()
   }
   return (
     <header className="top-bar tool-bar">
       <IconButton icon="close" label={strings.cancel} onPress={clear} />
-      <h1 aria-live="polite">{strings.selectedCount(sortKeys.length)}</h1>
+      <h1 aria-live="polite">{strings.selectedCount(localIds.length)}</h1>
       <IconButton
         icon="share"
         label={strings.forward}
-        isDisabled={roost.isRemoved || !messages.every(canForward)}
+        isDisabled={roost.account?.isRemoved || !messages.every(canForward)}
         onPress={forward}
       />
       <IconButton icon="trash" label={strings.delete} onPress={() => setDeleting(true)} />
@@ -77,32 +75,30 @@ export function SelectionBar({ chat }: { chat: string }): ReactNode {
  */
 export function DeleteDialog(props: {
   chat: string
-  messages: MessageView[]
+  messages: Message[]
   isOpen: boolean
   onDeleted?: () => void
   onClose: () => void
 }): ReactNode {
   const { chat, messages, isOpen, onDeleted, onClose } = props
   const roost = useRoost()
-  const members = useMembers(chat)
-  const isAdmin = members?.some(
-    ({ user, role }) => user === roost.account?.user && role > GroupRole.MEMBER,
-  )
+  const role = roleOf(useGroup(chat), roost.account?.user)
+  const isAdmin = role === 'admin' || role === 'owner'
   const canSend = use(CanSendContext)
   // A member who cannot post can still delete their own messages.
-  const isMember = members?.some(({ user }) => user === roost.account?.user)
-  const canDelete = (message: MessageView) =>
+  const isMember = role !== undefined
+  const canDelete = (message: Message) =>
     canRevise(message) && (message.isOwn ? canSend || isMember : canSend && isAdmin)
   if (!isOpen) return null
-  const action = (text: string, remove: (message: MessageView) => Promise<void>) => ({
+  const action = (text: string, remove: (message: Message) => Promise<void>) => ({
     text,
     isDestructive: true,
-    onPress: () => void Promise.all(messages.map(remove)).then(onDeleted),
+    onPress: () => Promise.all(messages.map(remove)).then(onDeleted),
   })
   const actions = [action(strings.deleteLocally, (message) => roost.deleteLocally(message))]
   if (messages.every(canDelete))
     actions.unshift(
-      action(strings.deleteForEveryone, (target) => roost.send(chat, { type: 'deletion', target })),
+      action(strings.deleteForEveryone, (message) => roost.deleteForEveryone(message)),
     )
   const title =
     messages.length > 1 ? strings.deleteSeveralQuestion(messages.length) : strings.deleteQuestion
@@ -110,5 +106,5 @@ export function DeleteDialog(props: {
 }
 
 /** Whether a message is in a state in which it can be edited or deleted for everyone. */
-export const canRevise = ({ messageRef, status, content }: MessageView): boolean =>
+export const canRevise = ({ messageRef, status, content }: Message): boolean =>
   content.type !== 'deleted' && (messageRef !== undefined || status?.type === 'queued')

@@ -1,40 +1,47 @@
 /** Text for system events: group changes, account changes and missing messages. */
 
-import type { Content, MessageView, Roost } from 'roost-sdk-js'
+import type { Content, Message, Roost } from 'roost-sdk-js'
 import { displayName } from '../display_names'
-import { useQuery } from '../hooks'
+import { affectsProfiles, useQuery } from '../hooks'
 import { formatMuteEnd, language, strings } from '../i18n'
 
 export const isSystemEvent = ({ type }: Content): boolean =>
-  type === 'group' || type === 'account' || type === 'gap'
+  type === 'groupChanged' || type === 'accountChanged' || type === 'gap'
 
 /**
  * Whether a group event is made redundant by the next message. A new member or the group's creator
  * first gets an individual notice, and then the more detailed one that is sent to the whole group.
  */
-export function isSupersededBy({ content }: MessageView, next: MessageView | undefined): boolean {
-  if (content.type !== 'group' || next?.content.type !== 'group') return false
-  const { by, added } = next.content.change
+export function isSupersededBy({ content }: Message, next: Message | undefined): boolean {
+  if (content.type !== 'groupChanged' || next?.content.type !== 'groupChanged') return false
+  const { added } = next.content
   return (
-    content.change.added.length > 0 &&
+    content.added.length > 0 &&
     added.length > 0 &&
-    content.change.added.every((user) => user === by || added.includes(user))
+    content.added.every((user) => user === next.author || added.includes(user))
   )
 }
 
-export function useSystemEventText(message: MessageView): string | undefined {
-  return useQuery(`${message.chat} ${message.sortKey}`, (roost) => systemEventText(roost, message))
+export function useSystemEventText(message: Message): string | undefined {
+  return useQuery(
+    `${message.chat} ${message.localId}`,
+    (roost) => systemEventText(roost, message),
+    affectsProfiles(usersIn(message)),
+  )
 }
 
-async function systemEventText(roost: Roost, { content }: MessageView): Promise<string> {
+const usersIn = ({ author, content }: Message): string[] =>
+  content.type === 'groupChanged' ? [author, ...content.added, ...content.removed] : []
+
+async function systemEventText(roost: Roost, { author: by, content }: Message): Promise<string> {
   if (content.type === 'gap') return content.isRollback ? strings.rollback : strings.gap
-  if (content.type === 'account')
-    return strings.accountChanges[content.change.type](content.change.device)
-  if (content.type !== 'group') return ''
+  if (content.type === 'accountChanged')
+    return strings.accountChanges[content.change](content.device)
+  if (content.type !== 'groupChanged') return ''
   const me = roost.account?.user
   const nameOf = async (id: string): Promise<string> =>
-    id === me ? strings.you : displayName(id, (await roost.getChat(id)).profile)
-  const { by, added, removed, name: title, onlyAdminsPost, muteEndsMs } = content.change
+    id === me ? strings.you : displayName(id, await roost.getCachedProfile(id))
+  const { added, removed, name: title, onlyAdminsPost, muteEndsMs } = content
   if (muteEndsMs === 0) return strings.unmutedByModerator
   if (muteEndsMs) return strings.mutedByModerator(formatMuteEnd(muteEndsMs))
   const author = await nameOf(by)

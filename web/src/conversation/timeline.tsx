@@ -4,16 +4,17 @@
  */
 
 import { type ReactNode, useEffect, useRef, useState } from 'react'
-import { type ChatView, isGroup, type MessageView, SYSTEM_CHAT } from 'roost-sdk-js'
+import { type Chat, isGroup, type Message, SYSTEM_CHAT } from 'roost-sdk-js'
 import { UnreadBadge } from '../chat_list/chat_list'
 import { arrowKeyNavigation } from '../components/arrow_keys'
 import { Avatar } from '../components/avatar'
 import { BirdLogo, IconButton } from '../components/icon'
 import { PrivacyNotice } from '../components/privacy_notice'
 import { previewText } from '../excerpt'
-import { useChat, useDisplayName } from '../hooks'
+import { useDisplayName, useMessage, useProfile, useRoost } from '../hooks'
 import { formatDay, startOfDay, strings } from '../i18n'
-import { Bubble } from './bubble'
+import { layOutAlbums } from './album'
+import { AuthorName, Bubble } from './bubble'
 import type { ComposerMode } from './composer_mode'
 import { useMessageWindow } from './message_window'
 import { useReadReceipts } from './read_receipts'
@@ -28,7 +29,7 @@ interface MessageGroup {
   key: number
   author: string
   isOwn: boolean
-  messages: MessageView[]
+  messages: Message[]
   /** Whether the unread divider precedes this group. */
   isFirstUnread: boolean
 }
@@ -39,33 +40,34 @@ interface Day {
 }
 
 export function Timeline(props: {
-  chat: ChatView
+  chat: Chat
   name: string
-  firstUnread: { count: number; sortKey: number }
+  firstUnread: { count: number; localId: number }
   isTyping: boolean
-  /** Sort key of a message to scroll to. */
-  focusSortKey?: number
+  /** Local id of a message to scroll to. */
+  focusId?: number
   onComposerMode: (mode: ComposerMode) => void
 }): ReactNode {
-  const { chat, name, firstUnread, isTyping, focusSortKey, onComposerMode } = props
+  const { chat, name, firstUnread, isTyping, focusId, onComposerMode } = props
   const scroller = useRef<HTMLElement>(null)
   const { messages, hasOlder, isAtEnd, scrollToEnd, onScroll } = useMessageWindow(
     chat.id,
     scroller,
-    focusSortKey ?? (firstUnread.count > 0 ? firstUnread.sortKey : undefined),
+    focusId ?? (firstUnread.count > 0 ? firstUnread.localId : undefined),
   )
   useReadReceipts(chat, scroller, isAtEnd)
   // Scroll to the end when the user sends a message.
-  const lastOwnKey = chat.lastMessage?.isOwn ? chat.lastSortKey : undefined
-  const previousOwnKey = useRef(lastOwnKey)
+  const lastOwnId = chat.lastMessage?.isOwn ? chat.lastMessage.localId : 0
+  const newestOwnId = useRef(chat.lastMessage?.localId ?? 0)
   useEffect(() => {
-    if (lastOwnKey !== undefined && lastOwnKey !== previousOwnKey.current) scrollToEnd()
-    previousOwnKey.current = lastOwnKey
-  }, [lastOwnKey, scrollToEnd])
+    if (lastOwnId <= newestOwnId.current) return
+    newestOwnId.current = lastOwnId
+    scrollToEnd()
+  }, [lastOwnId, scrollToEnd])
   const days = groupByDay(messages ?? [], firstUnread)
   useStableKeys(days.flatMap(({ groups }) => groups))
   const last = messages?.at(-1)
-  const isNewest = last?.sortKey === chat.lastSortKey
+  const isNewest = last?.localId === chat.lastMessage?.localId
   const isAwaitingDelivery =
     isNewest && last?.isOwn && last.status?.type === 'accepted' && !isGroup(chat.id)
   return (
@@ -76,7 +78,7 @@ export function Timeline(props: {
       tabIndex={0}
       aria-label={strings.messages}
       onScroll={onScroll}
-      onKeyDown={arrowKeyNavigation('[data-sort-key]')}
+      onKeyDown={arrowKeyNavigation('[data-local-id]')}
     >
       <div className="timeline">
         {!isAtEnd && (
@@ -103,7 +105,7 @@ export function Timeline(props: {
                 unreadCount={firstUnread.count}
                 name={name}
                 isGroup={isGroup(chat.id)}
-                highlightedKey={focusSortKey}
+                highlightedId={focusId}
                 onComposerMode={onComposerMode}
               />
             ))}
@@ -119,7 +121,7 @@ export function Timeline(props: {
             </span>
           </div>
         )}
-        <Announcer message={chat.lastMessage} />
+        <Announcer chat={chat.id} />
       </div>
     </section>
   )
@@ -152,10 +154,10 @@ function MessageGroupView(props: {
   unreadCount: number
   name: string
   isGroup: boolean
-  highlightedKey?: number
+  highlightedId?: number
   onComposerMode: (mode: ComposerMode) => void
 }): ReactNode {
-  const { group, day, unreadCount, name, isGroup, highlightedKey, onComposerMode } = props
+  const { group, day, unreadCount, name, isGroup, highlightedId, onComposerMode } = props
   const [first] = group.messages
   const divider = group.isFirstUnread && (
     <p className="unread-divider">
@@ -171,22 +173,32 @@ function MessageGroupView(props: {
       </>
     )
   }
+  const showAvatar = isGroup && !group.isOwn
+  const tiles = layOutAlbums(group.messages)
+  const startsWithAlbum = first !== undefined && tiles.has(first.localId)
   const list = (
     <ul className={group.isOwn ? 'message-group outgoing' : 'message-group'}>
+      {showAvatar && startsWithAlbum && (
+        <li className="album-author">
+          <div className="bubble">
+            <AuthorName id={group.author} />
+          </div>
+        </li>
+      )}
       {group.messages.map((message, index) => (
         <Bubble
-          key={message.sortKey}
+          key={message.localId}
           message={message}
           name={name}
+          tile={tiles.get(message.localId)}
           isFromEarlierDay={message.timestampMs < day}
-          isHighlighted={message.sortKey === highlightedKey}
-          showAuthor={isGroup && !group.isOwn && index === 0}
+          isHighlighted={message.localId === highlightedId}
+          showAuthor={showAvatar && index === 0 && !startsWithAlbum}
           onComposerMode={onComposerMode}
         />
       ))}
     </ul>
   )
-  const showAvatar = isGroup && !group.isOwn
   return (
     <>
       {divider}
@@ -203,14 +215,19 @@ function MessageGroupView(props: {
 }
 
 function AuthorAvatar({ id }: { id: string }): ReactNode {
-  return <Avatar id={id} profile={useChat(id)?.profile} small />
+  return <Avatar id={id} profile={useProfile(id)} small />
 }
 
-function SystemEvent({ message }: { message: MessageView }): ReactNode {
+function SystemEvent({ message }: { message: Message }): ReactNode {
   const { content } = message
   const isGap = content.type === 'gap'
   return (
-    <p className={isGap ? 'gap' : 'system-event'} data-sort-key={message.sortKey} tabIndex={-1}>
+    <p
+      className={isGap ? 'gap' : 'system-event'}
+      data-local-id={message.localId}
+      data-sort-key={message.sortKey}
+      tabIndex={-1}
+    >
       <span>
         {useSystemEventText(message)}
         {isGap && <small>{content.isRollback ? strings.rollbackHint : strings.gapHint}</small>}
@@ -223,21 +240,25 @@ function SystemEvent({ message }: { message: MessageView }): ReactNode {
  * Announces new incoming messages to screen readers. Rows that merely scroll into view are not
  * announced.
  */
-function Announcer({ message }: { message?: MessageView }): ReactNode {
-  const initialSortKey = useRef(message?.sortKey)
-  const isNew =
-    message &&
-    !message.isOwn &&
-    message.sortKey !== initialSortKey.current &&
-    'text' in message.content
+function Announcer({ chat }: { chat: string }): ReactNode {
+  const roost = useRoost()
+  const [localId, setLocalId] = useState(0)
+  useEffect(
+    () => roost.onMessage((message) => message.chat === chat && setLocalId(message.localId)),
+    [roost, chat],
+  )
+  // Read from the store, so that a deleted text does not stay in the page.
+  const message = useMessage(chat, localId)
   return (
     <p className="visually-hidden" aria-live="polite">
-      {isNew && <Announcement key={message.sortKey} message={message} />}
+      {message && 'text' in message.content && (
+        <Announcement key={message.localId} message={message} />
+      )}
     </p>
   )
 }
 
-const Announcement = ({ message }: { message: MessageView }): ReactNode =>
+const Announcement = ({ message }: { message: Message }): ReactNode =>
   `${useDisplayName(message.author)}: ${previewText(message.content)}`
 
 /** Gives each group the key that its messages had before, so that a playing video is not reset. */
@@ -245,21 +266,18 @@ function useStableKeys(groups: MessageGroup[]): void {
   const state = useRef({ keys: new Map<number, number>(), nextKey: 0 }).current
   const usedKeys = new Set<number>()
   for (const group of groups) {
-    const oldKeys = group.messages.map(({ sortKey }) => state.keys.get(sortKey))
+    const oldKeys = group.messages.map(({ localId }) => state.keys.get(localId))
     group.key = oldKeys.find((key) => key !== undefined && !usedKeys.has(key)) ?? state.nextKey++
     usedKeys.add(group.key)
   }
   state.keys = new Map(
-    groups.flatMap(({ key, messages }) => messages.map(({ sortKey }) => [sortKey, key])),
+    groups.flatMap(({ key, messages }) => messages.map(({ localId }) => [localId, key])),
   )
 }
 
-function groupByDay(
-  messages: MessageView[],
-  firstUnread: { count: number; sortKey: number },
-): Day[] {
+function groupByDay(messages: Message[], firstUnread: { count: number; localId: number }): Day[] {
   const days: Day[] = []
-  let last: MessageView | undefined
+  let last: Message | undefined
   for (const message of messages.filter(
     (message, index) => !isSupersededBy(message, messages[index + 1]),
   )) {
@@ -271,7 +289,7 @@ function groupByDay(
       days.push(current)
       last = undefined
     }
-    const isFirstUnread = firstUnread.count > 0 && message.sortKey === firstUnread.sortKey
+    const isFirstUnread = firstUnread.count > 0 && message.localId === firstUnread.localId
     const group = current.groups.at(-1)
     if (group && last && !isFirstUnread && continuesGroup(message, last))
       group.messages.push(message)
@@ -288,7 +306,7 @@ function groupByDay(
   return days
 }
 
-function continuesGroup(message: MessageView, last: MessageView): boolean {
+function continuesGroup(message: Message, last: Message): boolean {
   return (
     !isSystemEvent(message.content) &&
     !isSystemEvent(last.content) &&

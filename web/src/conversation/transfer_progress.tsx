@@ -1,13 +1,14 @@
 /** The progress of a file's upload or download. */
 
 import { type ReactNode, useEffect, useState } from 'react'
-import type { FileInfo, MessageView } from 'roost-sdk-js'
+import type { FileMetadata, Message } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { Icon } from '../components/icon'
 import { useRoost } from '../hooks'
 import { strings } from '../i18n'
 
 /** Returns the progress of a running transfer, from 0 to 1. */
-export function useProgress({ chat, sortKey }: MessageView): number | undefined {
+export function useProgress({ chat, localId }: Message): number | undefined {
   const roost = useRoost()
   const [progress, setProgress] = useState<number>()
   useEffect(
@@ -16,16 +17,16 @@ export function useProgress({ chat, sortKey }: MessageView): number | undefined 
         (event) =>
           event.type === 'progress' &&
           event.chat === chat &&
-          event.sortKey === sortKey &&
+          event.localId === localId &&
           setProgress(event.fraction),
       ),
-    [roost, chat, sortKey],
+    [roost, chat, localId],
   )
   return progress
 }
 
 /** Whether a file is still being uploaded. */
-export const isUploadPending = ({ status }: MessageView, { id }: FileInfo): boolean =>
+export const isUploadPending = ({ status }: Message, { id }: FileMetadata): boolean =>
   !id && status?.type === 'queued'
 
 export function ProgressRing({
@@ -35,7 +36,7 @@ export function ProgressRing({
 }: {
   progress: number
   label?: string
-  onPress?: () => void
+  onPress?: () => unknown
 }): ReactNode {
   const style = { '--progress': Math.max(0.04, progress) } as object
   if (!label)
@@ -55,7 +56,7 @@ export function ProgressRing({
       style={style}
       aria-label={label}
       title={strings.cancel}
-      onClick={onPress}
+      onClick={() => attempt(onPress)}
     >
       <Icon name="close" />
     </button>

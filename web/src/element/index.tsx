@@ -8,9 +8,9 @@
 
 import { createRoot, type Root } from 'react-dom/client'
 import { Code, type ServerError, toRoostId } from 'roost-sdk-js'
-import { clearPendingDrafts } from '../conversation/draft'
 import { language, strings } from '../i18n'
 import { chatPath, navigate } from '../routes'
+import { clearStorage } from '../web_storage'
 import { Login, openDevice, tryUserIdFromToken } from './login'
 import type { RoostChatElement } from './roost-chat'
 
@@ -80,7 +80,7 @@ class RoostChat extends HTMLElement implements RoostChatElement {
     const user = tryUserIdFromToken(this.getAttribute('token'))
     if (!user) return
     const roost = await openDevice(user, this.#nodes())
-    clearPendingDrafts(roost.account?.user)
+    clearStorage(user)
     await roost.signOut().finally(() => roost.close())
   }
 

@@ -3,15 +3,17 @@
  * cannot see each other's chats.
  */
 
-import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
+import { type ReactNode, useEffect, useState } from 'react'
 import { Code, open, type Roost, ServerError, userIdFromToken } from 'roost-sdk-js'
 import { MainLayout } from '../app'
-import { syncGroups } from '../chat_actions'
 import { ErrorBoundary } from '../components/error_boundary'
 import { Icon } from '../components/icon'
+import { clearAttachments } from '../conversation/attachment_tray'
 import { browserName } from '../display_names'
-import { OnScreenContext, RoostContext, useConnection, useRoost } from '../hooks'
+import { OnScreenContext, RoostContext, useAccount, useConnection, useRoost } from '../hooks'
 import { strings } from '../i18n'
+import { onSignedOut } from '../signed_out'
+import { clearStorage } from '../web_storage'
 import { elementStrings } from './strings'
 
 /** Minimum delay before retrying a login after a transient error. */
@@ -91,11 +93,9 @@ function ClientProvider({
       console.error(error)
       setRoost('failed')
     })
-    return () =>
-      void clientPromise.then(
-        (roost) => roost.close(),
-        () => {},
-      )
+    return () => {
+      clientPromise.then((roost) => roost.close()).catch(() => {})
+    }
   }, [user, nodes])
   if (roost === 'failed') return <StatusScreen icon="alert" title={strings.storageBlocked} />
   return roost ? <RoostContext value={roost}>{children}</RoostContext> : <Loading />
@@ -103,14 +103,10 @@ function ClientProvider({
 
 /** Renders the app, or the reason it is unavailable. */
 function LoginGate({ token, onRejected }: Props): ReactNode {
-  const roost = useRoost()
   const connection = useConnection()
-  const account = useSyncExternalStore(
-    (onChange) => roost.subscribe(onChange),
-    () => roost.account,
-  )
+  const account = useAccount()
   const isSignedOut = useSignedOut(token)
-  const hasDevice = account !== undefined && !roost.isRemoved
+  const hasDevice = account !== undefined && !account.isRemoved
   const failure = useLogin(hasDevice || isSignedOut ? undefined : token, onRejected)
   if (hasDevice)
     return connection.type === 'ended' ? <AccessDenied code={connection.code} /> : <MainLayout />
@@ -126,17 +122,19 @@ function LoginGate({ token, onRejected }: Props): ReactNode {
 }
 
 /**
- * Whether the user has signed out, in any tab. If so, the token that this tab still holds must not
- * be used to register the browser again.
+ * Whether the user has signed out in any tab, or has had this browser's chats deleted. If so, the
+ * token that this tab still holds must not be used to register the browser again.
  */
 function useSignedOut(token: string): boolean {
   const roost = useRoost()
   const [signedOutToken, setSignedOutToken] = useState<string>()
   useEffect(
     () =>
-      roost.subscribe(
-        (event) => event.type === 'account' && !roost.account && setSignedOutToken(token),
-      ),
+      onSignedOut(roost, () => {
+        clearStorage(tryUserIdFromToken(token))
+        clearAttachments()
+        setSignedOutToken(token)
+      }),
     [roost, token],
   )
   return signedOutToken === token
@@ -150,10 +148,7 @@ function useLogin(token: string | undefined, onRejected: Props['onRejected']): u
     if (!token) return setFailure(undefined)
     let isCancelled = false
     const attempt = (): void => {
-      if (!isCancelled)
-        roost
-          .signInWithToken(token, browserName())
-          .then(() => syncGroups(roost).catch(console.warn), fail)
+      if (!isCancelled) roost.signInWithToken(token, browserName()).catch(fail)
     }
     const fail = (error: unknown): void => {
       if (isCancelled) return

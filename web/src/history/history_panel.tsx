@@ -1,8 +1,7 @@
 /** The settings panel that exports, imports and requests the chat history. */
 
-import { type FormEvent, type ReactNode, useRef, useState } from 'react'
+import { type FormEvent, type ReactNode, useEffect, useRef, useState } from 'react'
 import { ArchiveError, PASSPHRASE_LENGTH_MIN } from 'roost-sdk-js'
-import { syncGroups } from '../chat_actions'
 import { ErrorMessage, useAsyncAction } from '../components/async_action'
 import { Field } from '../components/form'
 import { Icon } from '../components/icon'
@@ -25,7 +24,7 @@ export function HistoryPanel(): ReactNode {
     setResult(result)
   }
   const request = async (): Promise<void> => {
-    await (await roost.history()).request()
+    await roost.requestHistory()
     navigate('#')
   }
   return (
@@ -64,20 +63,22 @@ function PassphraseForm(props: { file?: File; onClose: (result: string) => void 
   const { file, onClose } = props
   const roost = useRoost()
   const action = useAsyncAction((error) =>
-    error instanceof ArchiveError ? strings.archiveErrors[error.reason] : errorMessage(error),
+    error instanceof ArchiveError ? strings.archiveErrors[error.problem] : errorMessage(error),
   )
   const [passphrase, setPassphrase] = useState('')
   const [progress, setProgress] = useState(0)
+  useEffect(
+    () =>
+      roost.subscribe((event) => event.type === 'archiveProgress' && setProgress(event.fraction)),
+    [roost],
+  )
   const run = async (): Promise<void> => {
-    const history = await roost.history()
     if (file) {
-      await history.importFile(file, passphrase.trim(), setProgress)
-      // The user may have left groups since the export. The import also works offline.
-      void syncGroups(roost).catch(console.warn)
+      await roost.importHistory(file, passphrase.trim())
       return onClose(strings.chatsImported)
     }
     const name = `roost-${new Date().toISOString().slice(0, 10)}.roost`
-    saveBlob(await history.exportFile(passphrase.trim(), setProgress), name)
+    saveBlob(await roost.exportHistory(passphrase.trim()), name)
     onClose(strings.chatsExported(name))
   }
   const submit = (event: FormEvent): void => {

@@ -1,7 +1,7 @@
 /** A card below the chat list that guides the user through a history transfer. */
 
 import { type ReactNode, useId } from 'react'
-import { Code, type History, type HistoryTransfer } from 'roost-sdk-js'
+import { Code, type HistoryTransfer, type Roost } from 'roost-sdk-js'
 import { ErrorMessage, useAsyncAction } from '../components/async_action'
 import { useRoost } from '../hooks'
 import { strings } from '../i18n/history'
@@ -11,7 +11,7 @@ interface Step {
   text?: string
   /** Label of the button that declines, stops or closes the transfer. */
   dismiss: string
-  primary?: { label: string; run: (history: History) => Promise<void> }
+  primary?: { label: string; run: (roost: Roost) => Promise<void> }
 }
 
 export function TransferCard({ transfer }: { transfer: HistoryTransfer }): ReactNode {
@@ -20,14 +20,14 @@ export function TransferCard({ transfer }: { transfer: HistoryTransfer }): React
   const titleId = useId()
   const { id, state, digits, progress } = transfer
   const { title, text, dismiss, primary } = describe(transfer)
-  const button = (label: string, className: string, run: (history: History) => Promise<void>) => (
+  const button = (label: string, className: string, run: (roost: Roost) => Promise<void>) => (
     <button
       key={label}
       type="button"
       className={className}
       disabled={action.isBusy}
       // The second click of a double click must not answer the next question.
-      onClick={({ detail }) => detail < 2 && action.run(() => roost.history().then(run))}
+      onClick={({ detail }) => detail < 2 && action.run(() => run(roost))}
     >
       {label}
     </button>
@@ -50,15 +50,14 @@ export function TransferCard({ transfer }: { transfer: HistoryTransfer }): React
       <ErrorMessage text={action.error} />
       <footer>
         {primary && button(primary.label, 'button primary', primary.run)}
-        {button(dismiss, 'button', (history) => history.dismiss(id))}
+        {button(dismiss, 'button', (roost) => roost.dismissHistory(id))}
       </footer>
     </section>
   )
 }
 
 function describe(transfer: HistoryTransfer): Step {
-  const { id, role, state, receiverName, isAuthenticated } = transfer
-  const isSender = role === 'sender'
+  const { id, isSender, state, receiverName, isAuthenticated } = transfer
   const confirmHint = isSender ? strings.chatsReleased : strings.confirmOnBoth
   switch (state) {
     case 'requested':
@@ -70,7 +69,7 @@ function describe(transfer: HistoryTransfer): Step {
         dismiss: strings.doNotSend,
         primary: {
           label: isAuthenticated ? strings.sendChats : strings.continue,
-          run: (history) => history.approve(id),
+          run: (roost) => roost.approveHistory(id),
         },
       }
     case 'offered':
@@ -84,7 +83,7 @@ function describe(transfer: HistoryTransfer): Step {
         title: strings.compareDigits,
         text: strings.compareDigitsHint,
         dismiss: strings.digitsDiffer,
-        primary: { label: strings.digitsMatch, run: (history) => history.confirm(id) },
+        primary: { label: strings.digitsMatch, run: (roost) => roost.confirmHistory(id) },
       }
     case 'transferring':
       return {
@@ -106,21 +105,21 @@ function describe(transfer: HistoryTransfer): Step {
         primary:
           isSender || transfer.hasLinkSecret
             ? undefined
-            : { label: strings.tryAgain, run: (history) => history.request() },
+            : { label: strings.tryAgain, run: (roost) => roost.requestHistory() },
       }
     }
   }
 }
 
 function endReason({
-  role,
+  isSender,
   state,
   errorCode,
   isStoreFull,
   hasLinkSecret,
 }: HistoryTransfer): string {
   if (state === 'canceled')
-    return role === 'sender' ? strings.sendingStoppedHint : strings.transferStoppedHint
+    return isSender ? strings.sendingStoppedHint : strings.transferStoppedHint
   if (isStoreFull) return strings.storageFullHint
   if (errorCode === Code.QUEUE_FULL || errorCode === Code.TOO_LARGE)
     return strings.transferOverLimit

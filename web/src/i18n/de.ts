@@ -208,6 +208,7 @@ export const de: Strings = {
   unmutedByModerator: 'Die Moderation hat deine Stummschaltung aufgehoben',
   inviteExpired: 'Dieser Link gilt nicht mehr. Bitte um einen neuen.',
   unnamedGroup: 'Gruppe',
+  notInGroup: 'du bist nicht in dieser Gruppe',
   noSuchChat: 'diese Person oder Gruppe gibt es nicht',
   changedGroup: (by) => `${subjectWithHaben(by)} die Gruppe geändert`,
   chatInfo: 'Über den Chat',
@@ -221,12 +222,12 @@ export const de: Strings = {
   rollbackHint:
     'Der Server ist auf einen älteren Stand zurückgegangen. Verlorene Nachrichten können noch ankommen.',
   accountChanges: {
-    'device-added': (device) => `Das Gerät „${device}“ wurde hinzugefügt`,
-    'device-removed': (device) => `Das Gerät „${device}“ wurde entfernt`,
-    'signed-in-again': () =>
+    deviceAdded: (device) => `Das Gerät „${device}“ wurde hinzugefügt`,
+    deviceRemoved: (device) => `Das Gerät „${device}“ wurde entfernt`,
+    signedInAgain: () =>
       'Dieser Browser hat sich neu angemeldet. Nachrichten, die deine anderen Geräte inzwischen erhalten haben, fehlen hier.',
-    'lock-set': () => 'Die Registrierungssperre wurde eingeschaltet',
-    'lock-removed': () => 'Die Registrierungssperre wurde ausgeschaltet',
+    lockSet: () => 'Die Registrierungssperre wurde eingeschaltet',
+    lockRemoved: () => 'Die Registrierungssperre wurde ausgeschaltet',
   },
 
   nameOrNumber: 'Name oder Telefonnummer',
@@ -281,7 +282,8 @@ export const de: Strings = {
   qrCode: 'QR‑Code',
   removeDevice: (name) => `„${name}“ entfernen?`,
   removeDeviceHint:
-    'Es wird sofort abgemeldet und bekommt keine neuen Nachrichten. Was es hat, bleibt darauf.',
+    'Es wird abgemeldet und bekommt keine neuen Nachrichten. Wenn es verloren ist oder andere es nutzen, lösche auch seine Chats. Das geschieht, sobald es sich wieder verbindet.',
+  removeAndDeleteChats: 'Entfernen und seine Chats löschen',
   remove: 'Entfernen',
   keep: 'Behalten',
   notifications: 'Benachrichtigungen',
@@ -314,7 +316,7 @@ export const de: Strings = {
   staySignedIn: 'Angemeldet bleiben',
   notSignedOut: 'Dieser Browser ist noch angemeldet',
   signOutOffline:
-    'Du bist offline. Entferne diesen Browser deshalb auch auf einem anderen Gerät aus der Liste.',
+    'Du bist offline. Dieser Browser bleibt deshalb in deiner Geräteliste, bis er sich wieder verbindet.',
   deleteAccount: 'Konto löschen',
   deleteAccountHint:
     'Dein Profil, die Nachrichten, die auf dich warten, und die Chats in diesem Browser werden gelöscht. Alle deine Geräte werden abgemeldet. Was du gesendet hast, bleibt bei den Empfängern.',
@@ -368,6 +370,10 @@ export const de: Strings = {
   select: 'Auswählen',
   selectedCount: (count) => `${count} ausgewählt`,
   deleteSeveralQuestion: (count) => `${count} Nachrichten löschen?`,
+  reactions: 'Reaktionen',
+  reactedWith: (emoji, names) => `${emoji}: ${names}`,
+  others: (count) => plural(count, 'weitere Person', 'weitere Personen'),
+  removeReaction: 'Meine Reaktion entfernen',
   moreReactions: 'Weitere Reaktionen',
   typeEmoji: 'Beliebiges Emoji eingeben',
   emojiGroups: {
@@ -399,6 +405,20 @@ export const de: Strings = {
   sendReport: 'Meldung senden',
   reportSent: 'Meldung gesendet',
   reportSentHint: 'Danke. Die gemeldete Person wird nicht benachrichtigt.',
+
+  actionFailed: 'Das hat nicht geklappt',
+  dismiss: 'Ausblenden',
+  showMessage: 'Nachricht anzeigen',
+  failures: {
+    reaction: 'Deine Reaktion wurde nicht gesendet',
+    edit: 'Deine Änderung wurde nicht gesendet',
+    deletion: 'Eine Nachricht wurde nicht für alle gelöscht',
+    chatSettings: 'Eine Einstellung hat deine anderen Geräte nicht erreicht',
+  },
+  notAcceptedYet: 'Die Nachricht ist noch nicht gesendet.',
+  notPossible: 'Das ist nicht mehr möglich.',
+  browserRefused: 'Der Browser hat es nicht erlaubt.',
+  unreadableImage: 'Dieses Bild lässt sich nicht lesen.',
 
   errors: {
     NOT_FOUND: 'niemand hier hat diese Nummer',

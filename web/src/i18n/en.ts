@@ -204,6 +204,7 @@ export const en = {
   unmutedByModerator: 'A moderator has lifted your mute',
   inviteExpired: 'This link no longer works. Ask for a new one.',
   unnamedGroup: 'Group',
+  notInGroup: 'you are not in this group',
   noSuchChat: 'this person or group does not exist',
   changedGroup: (by: string) => `${by} updated the group`,
   chatInfo: 'Chat info',
@@ -216,12 +217,12 @@ export const en = {
   rollback: 'Some messages may be missing',
   rollbackHint: 'The server was rolled back to an earlier state. Lost messages may still arrive.',
   accountChanges: {
-    'device-added': (device: string) => `The device “${device}” was added`,
-    'device-removed': (device: string) => `The device “${device}” was removed`,
-    'signed-in-again': () =>
+    deviceAdded: (device: string) => `The device “${device}” was added`,
+    deviceRemoved: (device: string) => `The device “${device}” was removed`,
+    signedInAgain: () =>
       'This browser signed in again. Messages that your other devices received in the meantime are not shown here.',
-    'lock-set': () => 'The registration lock was turned on',
-    'lock-removed': () => 'The registration lock was turned off',
+    lockSet: () => 'The registration lock was turned on',
+    lockRemoved: () => 'The registration lock was turned off',
   },
 
   // New chat and groups
@@ -274,7 +275,8 @@ export const en = {
   qrCode: 'QR code',
   removeDevice: (name: string) => `Remove “${name}”?`,
   removeDeviceHint:
-    'It will be signed out immediately and receive no new messages. Messages it already has stay on it.',
+    'It will be signed out and receive no new messages. If it is lost or shared, also delete its chats. They are deleted when it next connects.',
+  removeAndDeleteChats: 'Remove and delete its chats',
   remove: 'Remove',
   keep: 'Keep',
   notifications: 'Notifications',
@@ -307,7 +309,7 @@ export const en = {
   staySignedIn: 'Stay signed in',
   notSignedOut: 'This browser is still signed in',
   signOutOffline:
-    'You are offline, so you will also need to remove this browser from the device list on another device.',
+    'You are offline, so this browser stays in your device list until it connects again.',
   deleteAccount: 'Delete account',
   deleteAccountHint:
     'Your profile, your undelivered messages and the chats in this browser will be deleted, and all your devices will be signed out. Recipients keep the messages you sent them.',
@@ -365,6 +367,10 @@ export const en = {
   select: 'Select',
   selectedCount: (count: number) => `${count} selected`,
   deleteSeveralQuestion: (count: number) => `Delete ${count} messages?`,
+  reactions: 'Reactions',
+  reactedWith: (emoji: string, names: string) => `${emoji} from ${objectCase(names)}`,
+  others: (count: number) => plural(count, 'other', 'others'),
+  removeReaction: 'Remove my reaction',
   moreReactions: 'More reactions',
   typeEmoji: 'Type or paste any emoji',
   emojiGroups: {
@@ -397,6 +403,21 @@ export const en = {
   sendReport: 'Send report',
   reportSent: 'Report sent',
   reportSentHint: 'Thank you. The person you reported is not notified.',
+
+  // Failed actions
+  actionFailed: 'That did not work',
+  dismiss: 'Dismiss',
+  showMessage: 'Show message',
+  failures: {
+    reaction: 'Your reaction was not sent',
+    edit: 'Your edit was not sent',
+    deletion: 'A message was not deleted for everyone',
+    chatSettings: 'A setting did not reach your other devices',
+  },
+  notAcceptedYet: 'The message has not been sent yet.',
+  notPossible: 'This is no longer possible.',
+  browserRefused: 'The browser did not allow it.',
+  unreadableImage: 'This image cannot be read.',
 
   // Errors by protocol code. Messages that start in lowercase are appended to "Not sent: ".
   errors: {

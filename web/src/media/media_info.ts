@@ -1,8 +1,8 @@
 /** Reads the length of audio or video, and captures a poster frame. */
 
-import type { FileInfo } from 'roost-sdk-js'
+import type { FileMetadata } from 'roost-sdk-js'
 
-export type MediaInfo = Pick<FileInfo, 'durationMs' | 'width' | 'height' | 'thumbnail'>
+export type MediaInfo = Pick<FileMetadata, 'durationMs' | 'width' | 'height' | 'thumbnail'>
 
 const STEP_TIMEOUT_MS = 10_000
 /** The poster is part of the message, so a smaller size is tried if it is too large. */

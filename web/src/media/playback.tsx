@@ -11,11 +11,11 @@ import {
   useMemo,
   useState,
 } from 'react'
-import type { MessageView } from 'roost-sdk-js'
+import type { MessageKey } from 'roost-sdk-js'
 import { useFileUrl } from '../conversation/downloaded_files'
-import { useMessagesByKey } from '../hooks'
+import { useMessagesById } from '../hooks'
 
-interface Playback extends Pick<MessageView, 'chat' | 'sortKey'> {
+interface Playback extends MessageKey {
   startMs: number
   /** Set once the file is on this device. */
   audio?: HTMLAudioElement
@@ -44,8 +44,8 @@ export function PlaybackProvider({ children }: { children: ReactNode }): ReactNo
     (audio: HTMLAudioElement | null) => update({ audio: audio ?? undefined, isPlaying: false }),
     [update],
   )
-  const { chat = '', sortKey = 0, startMs = 0 } = playback ?? {}
-  const url = useFileUrl(useMessagesByKey(chat, playback ? [sortKey] : [])?.[0])
+  const { chat = '', localId = 0, startMs = 0 } = playback ?? {}
+  const url = useFileUrl(useMessagesById(chat, playback ? [localId] : [])?.[0])
   return (
     <PlaybackContext value={useMemo(() => ({ playback, play }), [playback])}>
       {children}

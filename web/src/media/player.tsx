@@ -1,7 +1,8 @@
 /** Plays voice messages, audio and video in place. A file is decoded only when it is played. */
 
 import { type ReactNode, use, useEffect, useState } from 'react'
-import { type FileInfo, type MessageView, mediaKind } from 'roost-sdk-js'
+import { type FileMetadata, type Message, mediaKind } from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { IconButton } from '../components/icon'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { useFileUrl } from '../conversation/downloaded_files'
@@ -16,8 +17,8 @@ const BAR_COUNT = 32
 const SPEED = { step: 0.5, max: 2 }
 
 interface ViewProps {
-  message: MessageView
-  file: FileInfo
+  message: Message
+  file: FileMetadata
   /** Whether the user has pressed play. */
   isStarted: boolean
   /** Replaces the play button during a transfer. */
@@ -30,8 +31,8 @@ interface ViewProps {
 
 /** `fallback` is shown if the browser cannot play the file. */
 export function Player(props: {
-  message: MessageView
-  file: FileInfo
+  message: Message
+  file: FileMetadata
   meta: ReactNode
   fallback: ReactNode
 }): ReactNode {
@@ -50,13 +51,13 @@ export function Player(props: {
     )
   const start = (): void => {
     setState('started')
-    if (!file.isDownloaded) void roost.download(message)
+    if (!file.isDownloaded) attempt(() => roost.download(message))
   }
   const progressRing = isUploadPending(message, file) ? (
     <ProgressRing
       progress={progress}
       label={strings.cancelFile(file.name)}
-      onPress={() => void roost.deleteLocally(message)}
+      onPress={() => roost.deleteLocally(message)}
     />
   ) : (
     state === 'started' && !file.isDownloaded && <ProgressRing progress={progress} />
@@ -76,7 +77,7 @@ export function Player(props: {
 }
 
 /** Returns the playing time if it is known, and the size if the file must be downloaded first. */
-const describe = ({ isDownloaded, sizeBytes }: FileInfo, timeMs = 0): string =>
+const describe = ({ isDownloaded, sizeBytes }: FileMetadata, timeMs = 0): string =>
   [timeMs && formatDuration(timeMs), !(isDownloaded && timeMs) && formatBytes(sizeBytes)]
     .filter(Boolean)
     .join(' · ')
@@ -116,9 +117,9 @@ function VideoView(props: ViewProps): ReactNode {
 }
 
 function AudioView({ message, file, progressRing, meta, onStart, onError }: ViewProps): ReactNode {
-  const { chat, sortKey } = message
+  const { chat, localId } = message
   const { playback, play } = use(PlaybackContext)
-  const isCurrent = playback?.chat === chat && playback.sortKey === sortKey
+  const isCurrent = playback?.chat === chat && playback.localId === localId
   const { audio, isPlaying } = isCurrent ? playback : {}
   const [positionMs, setPositionMs] = useState(0)
   const [durationMs, setDurationMs] = useState(file.durationMs ?? 0)
@@ -140,10 +141,10 @@ function AudioView({ message, file, progressRing, meta, onStart, onError }: View
   }, [audio, onError])
   const toggle = (): void => {
     if (isPlaying) audio?.pause()
-    else if (audio) void audio.play().catch(console.warn)
+    else if (audio) audio.play().catch(console.warn)
     else {
       onStart()
-      play({ chat, sortKey, startMs: positionMs })
+      play({ chat, localId, startMs: positionMs })
     }
   }
   const seek = (ms: number): void => {

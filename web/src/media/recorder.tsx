@@ -134,7 +134,6 @@ async function record(
     onProgress({ levels, durationMs: elapsedMs(), isStopped: true })
     const [type = ''] = (mimeType ?? data.type).split(';')
     return {
-      type: 'file',
       name: type.replace('audio/', 'voice.'),
       content: data.slice(0, data.size, type),
       durationMs: elapsedMs(),
@@ -142,7 +141,7 @@ async function record(
     }
   } finally {
     for (const track of stream.getTracks()) track.stop()
-    void audio?.close()
+    audio?.close().catch(console.warn)
   }
 }
 

@@ -2,12 +2,11 @@
 
 import { type FormEvent, type ReactNode, useEffect, useId, useMemo, useState } from 'react'
 import { Code, type PinRequest, ServerError } from 'roost-sdk-js'
-import { syncGroups, updateOwnProfile } from '../chat_actions'
 import { ErrorMessage, useAsyncAction } from '../components/async_action'
 import { Field } from '../components/form'
 import { Brand, Icon } from '../components/icon'
 import { browserName, formatPhoneNumber } from '../display_names'
-import { useChat, useRoost } from '../hooks'
+import { useProfile, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
 import { SignOutDialog } from '../panels/sign_out'
@@ -46,11 +45,11 @@ export function Onboarding({ onMethod }: { onMethod: (isSignUp: boolean) => void
 export function NameStep({ onDone }: { onDone: () => void }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
-  const currentName = useChat(roost.account?.user ?? '')?.profile?.name ?? ''
+  const currentName = useProfile(roost.account?.user ?? '')?.name ?? ''
   const [name = currentName, setName] = useState<string>()
   const submit = (event: FormEvent): void => {
     event.preventDefault()
-    action.run(() => updateOwnProfile(roost, { name: name.trim() }).then(onDone))
+    action.run(() => roost.setProfile({ name: name.trim() }).then(onDone))
   }
   const input = { autoFocus: true, autoComplete: 'name', maxLength: 60, dir: 'auto' }
   return (
@@ -320,10 +319,9 @@ function PinStep({
     event.preventDefault()
     action.run(async () => {
       try {
-        const isReturning = roost.isRemoved
+        const isReturning = roost.account?.isRemoved
         await roost.signUp(request, pin.trim(), deviceName(), lock)
         if (isReturning) replaceRoute('#')
-        await syncGroups(roost)
       } catch (error) {
         const isLocked = error instanceof ServerError && error.code === Code.LOCKED
         if (isLocked && !hasLock) return onNext({ ...step, hasLock: true })
@@ -396,10 +394,7 @@ function LinkDeviceStep({ onNext }: { onNext: (step: Step) => void }): ReactNode
     action.run(async () => {
       await roost.linkDevice(phone.trim(), normalizedCode, deviceName(), country)
       if (deviceLink || user) replaceRoute('#')
-      await Promise.all([
-        roost.history().then((history) => history.request(deviceLink?.secret)),
-        syncGroups(roost),
-      ])
+      await roost.requestHistory(deviceLink?.secret)
     })
   }
   const input = {

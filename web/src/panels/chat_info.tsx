@@ -1,7 +1,7 @@
 /** The info panel of a user or group, with the chat's settings. */
 
-import { type ReactNode, use } from 'react'
-import { type ChatView, isGroup } from 'roost-sdk-js'
+import type { ReactNode } from 'react'
+import { type Chat, isGroup } from 'roost-sdk-js'
 import { setBlocked } from '../chat_actions'
 import { useChatOptions } from '../chat_list/chat_options'
 import { ErrorMessage, useAsyncAction } from '../components/async_action'
@@ -18,7 +18,7 @@ import {
   isTrusted,
   shortName,
 } from '../display_names'
-import { CanReportContext, useChat, useRoost } from '../hooks'
+import { useAccount, useChat, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { chatPath, navigate, reportPath } from '../routes'
 import { GroupInfo } from './group'
@@ -36,15 +36,15 @@ export function ChatInfo({ chat }: { chat: string }): ReactNode {
   )
 }
 
-function UserInfo({ chat }: { chat: ChatView }): ReactNode {
+function UserInfo({ chat }: { chat: Chat }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
-  const canReport = use(CanReportContext)
+  const canReport = useAccount()?.canReport
   const { id, profile } = chat
-  const isBlocked = profile?.isBlocked ?? false
+  const isBlocked = profile.isBlocked
   const toggleBlocked = (): void => action.run(() => setBlocked(roost, id, !isBlocked))
   const togglePresence = (): void =>
-    action.run(() => roost.setPresenceShared(id, !profile?.isSubscriber))
+    action.run(() => roost.setPresenceShared(id, !profile.isSubscriber))
   const name = displayName(id, profile)
   return (
     <Panel title={strings.chatInfo} backTo={chatPath(id)}>
@@ -58,7 +58,7 @@ function UserInfo({ chat }: { chat: ChatView }): ReactNode {
       </div>
       <NameForm
         label={strings.contactName}
-        name={profile?.contactName ?? ''}
+        name={profile.contactName}
         isOptional
         isBusy={action.isBusy}
         onSave={(name) => action.run(() => roost.setContactName(id, name))}
@@ -66,7 +66,7 @@ function UserInfo({ chat }: { chat: ChatView }): ReactNode {
       <p className="footnote">{strings.contactNameHint}</p>
       <ErrorMessage text={action.error} />
       <ChatSettings chat={chat} />
-      {profile?.isSubscriber !== undefined && (
+      {profile.isSubscriber !== undefined && (
         <ul className="rows">
           <li>
             <label className="row">
@@ -91,7 +91,7 @@ function UserInfo({ chat }: { chat: ChatView }): ReactNode {
         </ul>
       )}
       <ul className="rows">
-        {profile?.isContact && (
+        {profile.isContact && (
           <Row
             icon="person"
             name={strings.removeContact}
@@ -118,7 +118,7 @@ function UserInfo({ chat }: { chat: ChatView }): ReactNode {
   )
 }
 
-function ChatSettings({ chat }: { chat: ChatView }): ReactNode {
+function ChatSettings({ chat }: { chat: Chat }): ReactNode {
   const { options, dialog } = useChatOptions(chat)
   return (
     <>

@@ -1,15 +1,8 @@
 /** Panel for forwarding messages to other chats. */
 
 import { type ReactNode, useState } from 'react'
-import {
-  GroupRole,
-  isImage,
-  type MessageView,
-  prepareImage,
-  type Roost,
-  SYSTEM_CHAT,
-} from 'roost-sdk-js'
-import { isListed } from '../chat_list/chat_list'
+import { isImage, type Message, prepareImage, type Roost, SYSTEM_CHAT } from 'roost-sdk-js'
+import { useAllChats } from '../chat_list/chat_pages'
 import { ErrorMessage, useAsyncAction } from '../components/async_action'
 import { hueFor } from '../components/avatar'
 import { Field } from '../components/form'
@@ -21,42 +14,41 @@ import { FormattedText } from '../conversation/formatted_text'
 import { canForward } from '../conversation/selection'
 import { displayName, matchesQuery } from '../display_names'
 import { previewText } from '../excerpt'
-import { useChats, useDisplayName, useMessagesByKey, useQuery, useRoost } from '../hooks'
+import { roleOf, useContacts, useDisplayName, useMessagesById, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { chatPath, navigateBack, replaceRoute } from '../routes'
-import { ChatPicker, usePeople } from './new_chat'
+import { byName, ChatPicker } from './new_chat'
 
-export function ForwardPanel({ chat, sortKeys }: { chat: string; sortKeys: number[] }): ReactNode {
+export function ForwardPanel({ chat, localIds }: { chat: string; localIds: number[] }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
   const [selected, setSelected] = useState<string[]>([])
-  const allChats = useChats()
-  const restrictedGroups =
-    allChats?.filter((chat) => chat.onlyAdminsPost && !chat.hasLeft).map(({ id }) => id) ?? []
+  const allChats = useAllChats()
+  const restrictedGroups = allChats
+    .filter((chat) => chat.onlyAdminsPost && !chat.hasLeft)
+    .map(({ id }) => id)
   const adminGroups = useQuery(
     restrictedGroups.join(),
     (roost) => filterAdminGroups(roost, restrictedGroups),
-    () => false,
+    (event) => event.type === 'changed' && event.groups.length > 0,
   )
-  const openChats =
-    allChats
-      ?.filter(isListed)
-      .filter(
-        ({ id, hasLeft, isMessageRequest, onlyAdminsPost, profile }) =>
-          id !== SYSTEM_CHAT &&
-          !hasLeft &&
-          !isMessageRequest &&
-          (!onlyAdminsPost || adminGroups?.includes(id)) &&
-          !profile?.isBlocked,
-      ) ?? []
-  const contacts = usePeople().filter(
-    ({ id, profile }) =>
-      profile?.isContact && !profile.isBlocked && !openChats.some((chat) => chat.id === id),
-  )
+  const openChats = allChats
+    .filter(
+      ({ id, hasLeft, isMessageRequest, onlyAdminsPost, profile }) =>
+        id !== SYSTEM_CHAT &&
+        !hasLeft &&
+        !isMessageRequest &&
+        (!onlyAdminsPost || adminGroups?.includes(id)) &&
+        !profile.isBlocked,
+    )
+    .map(({ profile }) => profile)
+  const contacts = useContacts()
+    .filter(({ id, isBlocked }) => !isBlocked && !openChats.some((chat) => chat.id === id))
+    .sort(byName)
   const chats = [...openChats, ...contacts]
   const [query, setQuery] = useState('')
   const matches = chats.filter((chat) => matchesQuery(chat, query.trim()))
-  const messages = useMessagesByKey(chat, sortKeys) ?? []
+  const messages = useMessagesById(chat, localIds) ?? []
   const submit = (): void =>
     action.run(async () => {
       for (const id of selected) for (const message of messages) await forward(roost, message, id)
@@ -65,7 +57,7 @@ export function ForwardPanel({ chat, sortKeys }: { chat: string; sortKeys: numbe
     })
   const names = chats
     .filter(({ id }) => selected.includes(id))
-    .map(({ id, profile }) => displayName(id, profile))
+    .map((profile) => displayName(profile.id, profile))
   const footer = (
     <>
       <p className="truncate">{names.join(', ')}</p>
@@ -82,7 +74,7 @@ export function ForwardPanel({ chat, sortKeys }: { chat: string; sortKeys: numbe
     <Panel title={strings.forwardTo} backTo={chatPath(chat)} footer={footer}>
       <div>
         {messages.map((message) => (
-          <Preview key={message.sortKey} message={message} />
+          <Preview key={message.localId} message={message} />
         ))}
       </div>
       <ErrorMessage text={action.error} />
@@ -93,13 +85,13 @@ export function ForwardPanel({ chat, sortKeys }: { chat: string; sortKeys: numbe
         input={{ autoComplete: 'off' }}
       />
       {query && matches.length === 0 && <p className="hint">{strings.noResults}</p>}
-      <ChatPicker chats={matches} selected={selected} onChange={setSelected} />
+      <ChatPicker chats={matches.map(({ id }) => id)} selected={selected} onChange={setSelected} />
     </Panel>
   )
 }
 
 /** A message in the style of a quote. */
-export function Preview({ message }: { message: MessageView }): ReactNode {
+export function Preview({ message }: { message: Message }): ReactNode {
   const author = useDisplayName(message.author)
   const thumbnail = useThumbnailUrl(
     message.content.type === 'file' ? message.content.file.thumbnail : undefined,
@@ -126,14 +118,13 @@ export function Preview({ message }: { message: MessageView }): ReactNode {
 async function filterAdminGroups(roost: Roost, groups: string[]): Promise<string[]> {
   const adminGroups: string[] = []
   for (const group of groups) {
-    const { members } = await roost.accounts.getGroup({ group })
-    const role = members.find(({ user }) => user === roost.account?.user)?.role
-    if (role !== GroupRole.MEMBER) adminGroups.push(group)
+    const role = roleOf(await roost.getGroup(group), roost.account?.user)
+    if (role !== 'member') adminGroups.push(group)
   }
   return adminGroups
 }
 
-async function forward(roost: Roost, message: MessageView, to: string): Promise<void> {
+async function forward(roost: Roost, message: Message, to: string): Promise<unknown> {
   const { content } = message
   if (content.type === 'text' || content.type === 'custom') return roost.send(to, content)
   const file = await roost.getFile(message)
@@ -145,8 +136,7 @@ async function forward(roost: Roost, message: MessageView, to: string): Promise<
   const thumbnail = isImage(content.file)
     ? (await prepareImage(file))?.thumbnail
     : (await describeMedia(file)).thumbnail
-  return roost.send(to, {
-    type: 'file',
+  return roost.sendFile(to, {
     content: file,
     name,
     thumbnail,

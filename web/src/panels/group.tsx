@@ -1,7 +1,16 @@
 /** Group panels: name, avatar, members, roles, invite links and per-member receipts. */
 
 import { type ReactNode, useState } from 'react'
-import { type ChatView, Code, GroupRole, isAppGroup, type Roost, ServerError } from 'roost-sdk-js'
+import {
+  type Chat,
+  Code,
+  type GroupPatch,
+  type GroupRole,
+  isAppGroup,
+  type Roost,
+  ServerError,
+} from 'roost-sdk-js'
+import { attempt } from '../attempt'
 import { ErrorMessage, useAsyncAction } from '../components/async_action'
 import { Avatar } from '../components/avatar'
 import { AvatarPicker } from '../components/avatar_picker'
@@ -14,27 +23,30 @@ import { Row, UserRow } from '../components/row'
 import { StatusTick } from '../components/status_tick'
 import { displayName } from '../display_names'
 import { previewText } from '../excerpt'
-import { affectsChat, useDisplayName, useMembers, useMessage, useQuery, useRoost } from '../hooks'
+import {
+  affectsChat,
+  roleOf,
+  useDisplayName,
+  useGroup,
+  useMessage,
+  useQuery,
+  useRoost,
+} from '../hooks'
 import { formatDay, formatTime, strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
 import { chatPath, joinPath, navigate, replaceRoute } from '../routes'
 import { UserPicker } from './new_chat'
 
-type GroupUpdate = Omit<
-  Extract<Parameters<Roost['accounts']['changeGroup']>[0], { $typeName?: undefined }>,
-  'group'
->
-
 const ROLE_LABELS: Partial<Record<GroupRole, string>> = {
-  [GroupRole.OWNER]: strings.owner,
-  [GroupRole.ADMIN]: strings.administrator,
+  owner: strings.owner,
+  admin: strings.administrator,
 }
 
 export function GroupInfo({
   chat: { id, profile, hasLeft },
   children,
 }: {
-  chat: ChatView
+  chat: Chat
   children: ReactNode
 }): ReactNode {
   const roost = useRoost()
@@ -42,17 +54,15 @@ export function GroupInfo({
   const me = roost.account?.user ?? ''
   const [usersToAdd, setUsersToAdd] = useState<string[]>()
   const [isLeaving, setLeaving] = useState(false)
-  const members = useMembers(id) ?? []
+  const group = useGroup(id)
+  const members = group?.members ?? []
   // Not even its admins can change an app group.
-  const myRole =
-    (!isAppGroup(id) && members.find(({ user }) => user === me)?.role) || GroupRole.MEMBER
-  const isAdmin = myRole > GroupRole.MEMBER
-  const updateGroup = (update: GroupUpdate): void =>
+  const myRole = (!isAppGroup(id) && roleOf(group, me)) || 'member'
+  const isAdmin = myRole !== 'member'
+  const updateGroup = (update: GroupPatch): void =>
     action.run(async () => {
-      await roost.accounts.changeGroup({ group: id, ...update })
+      await roost.changeGroup(id, update)
       setUsersToAdd(undefined)
-      // An empty update emits `changed`, which refetches the members.
-      await roost.updateChat(id, {})
     })
   const name = displayName(id, profile)
   if (usersToAdd) {
@@ -82,9 +92,7 @@ export function GroupInfo({
     <Panel title={strings.groupInfo} backTo={chatPath(id)}>
       <div className="profile">
         {isAdmin ? (
-          <AvatarPicker
-            onSelect={(avatar) => updateGroup({ avatar: { avatar, avatarType: 'image/jpeg' } })}
-          >
+          <AvatarPicker onSelect={(avatar) => updateGroup({ avatar })}>
             {avatarElement}
           </AvatarPicker>
         ) : (
@@ -123,11 +131,7 @@ export function GroupInfo({
       {isLeaving && (
         <ConfirmDialog
           title={strings.leaveQuestion(name)}
-          text={
-            myRole === GroupRole.OWNER && members.length > 1
-              ? strings.leaveAsOwner
-              : strings.leaveHint
-          }
+          text={myRole === 'owner' && members.length > 1 ? strings.leaveAsOwner : strings.leaveHint}
           actions={[
             {
               text: strings.leave,
@@ -146,7 +150,7 @@ function MemberRow(props: {
   user: string
   role: GroupRole
   myRole: GroupRole
-  onChange: (update: GroupUpdate) => void
+  onChange: (update: GroupPatch) => void
 }): ReactNode {
   const { user, role, myRole, onChange } = props
   const [isMenuOpen, setMenuOpen] = useState(false)
@@ -155,14 +159,12 @@ function MemberRow(props: {
   const actions: DialogAction[] = [
     { text: strings.sendMessage, onPress: () => navigate(chatPath(user)) },
   ]
-  if (myRole === GroupRole.OWNER) {
-    const [text, newRole] =
-      role === GroupRole.MEMBER
-        ? [strings.makeAdmin, GroupRole.ADMIN]
-        : [strings.makeMember, GroupRole.MEMBER]
+  if (myRole === 'owner') {
+    const [text, newRole]: [string, GroupRole] =
+      role === 'member' ? [strings.makeAdmin, 'admin'] : [strings.makeMember, 'member']
     actions.push({ text, onPress: () => onChange({ roles: [{ user, role: newRole }] }) })
   }
-  if (myRole > GroupRole.MEMBER && role !== GroupRole.OWNER) {
+  if (myRole !== 'member' && role !== 'owner') {
     actions.push({
       text: strings.removeFromGroup,
       isDestructive: true,
@@ -192,7 +194,7 @@ function InviteLink({ group, name }: { group: string; name: string }): ReactNode
   const [copiedLink, setCopiedLink] = useState<string>()
   const invite = (): void =>
     action.run(async () => {
-      const { code } = await roost.accounts.createGroupInvite({ group })
+      const code = await roost.createGroupInvite(group)
       setLink(`${location.origin}${location.pathname}${joinPath(group, code, name)}`)
     })
   return (
@@ -216,7 +218,9 @@ function InviteLink({ group, name }: { group: string; name: string }): ReactNode
           <button
             type="button"
             className="button wide"
-            onClick={() => void navigator.clipboard.writeText(link).then(() => setCopiedLink(link))}
+            onClick={() =>
+              attempt(() => navigator.clipboard.writeText(link).then(() => setCopiedLink(link)))
+            }
           >
             {copiedLink === link ? strings.copied : strings.copy}
           </button>
@@ -244,14 +248,14 @@ export function JoinGroup({
   )
   const join = (): void =>
     action.run(async () => {
-      await roost.accounts.joinGroup({ group, code })
-      await roost.updateChat(group, { hasLeft: false, isMessageRequest: false, isArchived: false })
+      await roost.joinGroup(group, code)
+      await roost.updateChat(group, { isArchived: false })
       replaceRoute(chatPath(group))
     })
   return (
     <Panel title={strings.invited}>
       <div className="empty-state">
-        <Avatar id={group} profile={{ id: group, name, fetchedAtMs: 0 }} />
+        <Avatar id={group} profile={{ name }} />
         {name && <h2 dir="auto">{name}</h2>}
         <p>{strings.invitedHint}</p>
         <ErrorMessage text={action.error} />
@@ -264,17 +268,15 @@ export function JoinGroup({
 }
 
 /** Lists the members who have received and read one of this user's messages. */
-export function GroupReceipts({ chat, sortKey }: { chat: string; sortKey: number }): ReactNode {
+export function GroupReceipts({ chat, localId }: { chat: string; localId: number }): ReactNode {
   const me = useRoost().account?.user
-  const message = useMessage(chat, sortKey)
-  const members = useMembers(chat)
+  const message = useMessage(chat, localId)
+  const members = useGroup(chat)?.members
   const seq = message?.messageRef?.seq
   const fetchReceipts = async (roost: Roost) =>
-    seq === undefined
-      ? undefined
-      : roost.accounts.getGroupReceipts({ group: chat, seq: BigInt(seq) })
+    seq === undefined ? undefined : roost.getGroupReceipts({ chat, localId })
   const receipts = useQuery(`${chat} ${seq}`, fetchReceipts, affectsChat(chat))
-  const { readBy = [], deliveredTo = [], recipients = 0, delivered = 0 } = receipts ?? {}
+  const { readBy = [], deliveredTo = [], recipients = 0 } = receipts ?? {}
   const notDeliveredTo = message?.notDeliveredTo ?? []
   // Exclude members who joined after the message was sent, because they never receive it. Members
   // are listed in join order.
@@ -284,7 +286,9 @@ export function GroupReceipts({ chat, sortKey }: { chat: string; sortKey: number
       (user) =>
         user !== me && ![readBy, deliveredTo, notDeliveredTo].some((list) => list.includes(user)),
     )
-  const pendingMembers = otherMembers?.slice(0, recipients - delivered) ?? []
+  const pendingMembers =
+    otherMembers?.slice(0, Math.max(0, recipients - new Set([...deliveredTo, ...readBy]).size)) ??
+    []
   return (
     <Panel title={strings.messageInfo} backTo={chatPath(chat)}>
       {message && (

@@ -1,8 +1,9 @@
 /** Panels for starting a chat by name or number, adding a contact and creating a group. */
 
 import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
-import { type ChatView, Code } from 'roost-sdk-js'
+import { type Chat, Code, type Profile } from 'roost-sdk-js'
 import { InviteButton } from '../chat_list/chat_list'
+import { useAllChats } from '../chat_list/chat_pages'
 import { ErrorMessage, useAsyncAction } from '../components/async_action'
 import { Avatar } from '../components/avatar'
 import { Field } from '../components/form'
@@ -16,7 +17,7 @@ import {
   matchesQuery,
 } from '../display_names'
 import { elementStrings } from '../element/strings'
-import { useChats, useQuery, useRoost } from '../hooks'
+import { useContacts, useProfile, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { chatPath, panelPath, replaceRoute } from '../routes'
 
@@ -28,7 +29,7 @@ const LOOKUP_DEBOUNCE_MS = 400
  * Whether the other user in a direct chat appears to exist. A link can open a chat with any id; if
  * the user does not exist, the server rejects the first message.
  */
-function isExistingUser({ id, lastMessage }: ChatView): boolean {
+function isExistingUser({ id, lastMessage }: Chat): boolean {
   const status = lastMessage?.status
   return (
     isDirectChat(id) &&
@@ -36,22 +37,19 @@ function isExistingUser({ id, lastMessage }: ChatView): boolean {
   )
 }
 
-type Person = Pick<ChatView, 'id' | 'profile'>
-
 /** Returns the contacts and the users with a chat, sorted by name. */
-export function usePeople(): Person[] {
-  const chats = useChats() ?? []
-  const contacts = useQuery('contacts', (roost) => roost.getContacts()) ?? []
-  const people = new Map<string, Person>(
-    contacts.map((profile) => [profile.id, { id: profile.id, profile }]),
-  )
+function usePeople(): Profile[] {
+  const people = new Map(useContacts().map((profile) => [profile.id, profile]))
+  const chats = useAllChats()
   for (const chat of chats) {
     if (!isExistingUser(chat)) people.delete(chat.id)
-    else if (chat.lastMessage || chat.draft) people.set(chat.id, chat)
+    else if (chat.lastMessage || chat.draft) people.set(chat.id, chat.profile)
   }
-  const name = ({ id, profile }: Person): string => displayName(id, profile)
-  return [...people.values()].sort((a, b) => name(a).localeCompare(name(b)))
+  return [...people.values()].sort(byName)
 }
+
+export const byName = (a: Profile, b: Profile): number =>
+  displayName(a.id, a).localeCompare(displayName(b.id, b))
 
 /** Looks up `phone` once the user has stopped typing, if it is a phone number. */
 function usePhoneLookup(phone: string): {
@@ -72,8 +70,7 @@ function usePhoneLookup(phone: string): {
     if (!isPhoneNumber) return action.clear()
     const timer = setTimeout(() => {
       action.run(async () => {
-        const [contact] = await roost.findContacts([phone])
-        setLookup({ phone, user: contact?.user })
+        setLookup({ phone, user: (await roost.findContacts([phone])).get(phone) })
       })
     }, LOOKUP_DEBOUNCE_MS)
     return () => clearTimeout(timer)
@@ -129,10 +126,10 @@ export function NewChat(): ReactNode {
                 id={id}
                 subtitle={
                   matchingChats.some(
-                    (chat) =>
-                      chat.id === id &&
-                      (chat.profile?.contactName || chat.profile?.name) &&
-                      isTrusted(id, chat.profile),
+                    (profile) =>
+                      profile.id === id &&
+                      (profile.contactName || profile.name) &&
+                      isTrusted(id, profile),
                   )
                     ? formatPhoneNumber(id)
                     : undefined
@@ -168,9 +165,11 @@ export function UserPicker(props: {
   const people = usePeople()
   const isStranger = (id: string): boolean => !people.some((person) => person.id === id)
   const candidates = [
-    ...[...new Set(user ? [user, ...selected] : selected)].filter(isStranger).map((id) => ({ id })),
-    ...people.filter((person) => person.id === user || matchesQuery(person, query.trim())),
-  ].filter(({ id }) => id !== me && !exclude.includes(id))
+    ...[...new Set(user ? [user, ...selected] : selected)].filter(isStranger),
+    ...people
+      .filter((person) => person.id === user || matchesQuery(person, query.trim()))
+      .map(({ id }) => id),
+  ].filter((id) => id !== me && !exclude.includes(id))
   const isSettled = query.trim() !== '' && (!isPhoneNumber || user !== undefined)
   const select = (users: string[]): void => {
     setQuery('')
@@ -201,10 +200,10 @@ export function NewContact(): ReactNode {
   const submit = (event: FormEvent): void => {
     event.preventDefault()
     action.run(async () => {
-      const [contact] = await roost.findContacts([phone.trim()])
-      if (!contact) return setUnregisteredPhone(phone)
-      await roost.setContactName(contact.user, name.trim())
-      replaceRoute(chatPath(contact.user))
+      const [user] = (await roost.findContacts([phone.trim()])).values()
+      if (!user) return setUnregisteredPhone(phone)
+      await roost.setContactName(user, name.trim())
+      replaceRoute(chatPath(user))
     })
   }
   return (
@@ -238,7 +237,7 @@ export function NewContact(): ReactNode {
 
 /** A list of chats with checkboxes. */
 export function ChatPicker(props: {
-  chats: Person[]
+  chats: string[]
   selected: string[]
   onChange: (selected: string[]) => void
 }): ReactNode {
@@ -247,25 +246,33 @@ export function ChatPicker(props: {
     onChange(selected.includes(id) ? selected.filter((other) => other !== id) : [...selected, id])
   return (
     <ul className="rows">
-      {chats.map(({ id, profile }) => (
-        <li key={id}>
-          <label className="row">
-            <Avatar id={id} profile={profile} />
-            <span>
-              <b className="truncate" dir="auto">
-                {displayName(id, profile)}
-              </b>
-            </span>
-            <input
-              className="check"
-              type="checkbox"
-              checked={selected.includes(id)}
-              onChange={() => toggle(id)}
-            />
-          </label>
-        </li>
+      {chats.map((id) => (
+        <ChatChoice
+          key={id}
+          id={id}
+          isChecked={selected.includes(id)}
+          onChange={() => toggle(id)}
+        />
       ))}
     </ul>
+  )
+}
+
+function ChatChoice(props: { id: string; isChecked: boolean; onChange: () => void }): ReactNode {
+  const { id, isChecked, onChange } = props
+  const profile = useProfile(id)
+  return (
+    <li>
+      <label className="row">
+        <Avatar id={id} profile={profile} />
+        <span>
+          <b className="truncate" dir="auto">
+            {displayName(id, profile)}
+          </b>
+        </span>
+        <input className="check" type="checkbox" checked={isChecked} onChange={onChange} />
+      </label>
+    </li>
   )
 }
 
@@ -274,13 +281,11 @@ export function NewGroup(): ReactNode {
   const action = useAsyncAction()
   const [name, setName] = useState('')
   const [members, setMembers] = useState<string[]>([])
-  const [group] = useState(() => `group.${crypto.randomUUID()}`)
   const submit = (event: FormEvent): void => {
     event.preventDefault()
     action.run(async () => {
-      await roost.accounts.createGroup({ group, name: name.trim(), members })
-      await roost.updateChat(group, {})
-      replaceRoute(chatPath(group))
+      const group = await roost.createGroup(name.trim(), members)
+      replaceRoute(chatPath(group.id))
     })
   }
   const createButton = (

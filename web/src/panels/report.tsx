@@ -6,37 +6,37 @@ import { ErrorMessage, useAsyncAction } from '../components/async_action'
 import { ConfirmDialog } from '../components/confirm_dialog'
 import { Panel } from '../components/panel'
 import { UserRow } from '../components/row'
-import { useChat, useMessagesByKey, useRoost } from '../hooks'
+import { useMessagesById, useProfile, useRoost } from '../hooks'
 import { strings } from '../i18n'
 import { chatPath, navigateBack } from '../routes'
 import { Preview } from './forward'
 
-/** Reports the message with `sortKey`, or else the person whose chat this is. */
-export function ReportPanel({ chat, sortKey }: { chat: string; sortKey?: number }): ReactNode {
+/** Reports the message with `localId`, or else the person whose chat this is. */
+export function ReportPanel({ chat, localId }: { chat: string; localId?: number }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
   const [reason, setReason] = useState('')
   const [blocks, setBlocks] = useState(false)
   const [isSent, setSent] = useState(false)
-  const current = useMessagesByKey(chat, sortKey ? [sortKey] : [])?.[0]
+  const current = useMessagesById(chat, localId ? [localId] : [])?.[0]
   // Keep what the user saw, even if the author edits or deletes it in the meantime.
   const [message, setMessage] = useState(current)
   if (current && !message) setMessage(current)
-  const target = sortKey ? message : chat
+  const target = localId ? message : chat
   const user = message?.author ?? chat
-  const isBlocked = useChat(user)?.profile?.isBlocked
+  const isBlocked = useProfile(user)?.isBlocked
   const submit = (event: FormEvent): void => {
     event.preventDefault()
     if (!target) return
     action.run(async () => {
       if (blocks) await setBlocked(roost, user, true)
-      await roost.report(target, reason)
+      await roost.report(user, reason, message)
       setSent(true)
     })
   }
   return (
-    <Panel title={sortKey ? strings.reportMessage : strings.reportPerson} backTo={chatPath(chat)}>
-      {sortKey ? (
+    <Panel title={localId ? strings.reportMessage : strings.reportPerson} backTo={chatPath(chat)}>
+      {localId ? (
         <div>{message && <Preview message={message} />}</div>
       ) : (
         <ul className="rows">
@@ -67,7 +67,7 @@ export function ReportPanel({ chat, sortKey }: { chat: string; sortKey?: number 
           />
         </ul>
       )}
-      <p className="footnote">{sortKey ? strings.reportMessageHint : strings.reportPersonHint}</p>
+      <p className="footnote">{localId ? strings.reportMessageHint : strings.reportPersonHint}</p>
       <form className="fields" onSubmit={submit}>
         <ErrorMessage text={action.error} />
         <button

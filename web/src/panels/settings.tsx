@@ -1,8 +1,9 @@
 /** Settings panels: profile, devices, registration lock, blocked users and sign-out. */
 
-import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
-import { SYSTEM_CHAT } from 'roost-sdk-js'
-import { type ProfileChanges, setBlocked, updateOwnProfile } from '../chat_actions'
+import { type FormEvent, type ReactNode, useEffect, useRef, useState } from 'react'
+import { type Device, type ProfilePatch, SYSTEM_CHAT } from 'roost-sdk-js'
+import { attempt } from '../attempt'
+import { setBlocked } from '../chat_actions'
 import { ErrorMessage, useAsyncAction } from '../components/async_action'
 import { Avatar } from '../components/avatar'
 import { AvatarPicker } from '../components/avatar_picker'
@@ -13,7 +14,14 @@ import { QrCode } from '../components/lazy_qr_code'
 import { Panel } from '../components/panel'
 import { Row, UserRow } from '../components/row'
 import { formatPhoneNumber } from '../display_names'
-import { affectsChat, useChat, useConnection, useQuery, useRoost } from '../hooks'
+import {
+  affectsChat,
+  affectsProfiles,
+  useConnection,
+  useProfile,
+  useQuery,
+  useRoost,
+} from '../hooks'
 import { formatDay, strings } from '../i18n'
 import {
   areNotificationsEnabled,
@@ -30,23 +38,17 @@ export function Settings(): ReactNode {
   const action = useAsyncAction()
   const [isSigningOut, setSigningOut] = useState(false)
   const me = roost.account?.user ?? ''
-  const profile = useQuery(
-    'profile',
-    (roost) => roost.accounts.getProfile({ user: me }),
-    affectsChat(me),
-  )
-  const cachedProfile = useChat(me)?.profile
-  const { name = '', avatar } = profile ?? cachedProfile ?? {}
-  const saveProfile = (changes: ProfileChanges): void =>
-    action.run(() => updateOwnProfile(roost, changes))
+  const profile = useProfile(me)
+  const name = profile?.name ?? ''
+  const saveProfile = (patch: ProfilePatch): void => action.run(() => roost.setProfile(patch))
   const panelRow = (icon: string, name: string, panel: PanelName): ReactNode => (
     <Row icon={icon} name={name} href={panelPath(panel)} />
   )
   return (
     <Panel title={strings.settings}>
       <div className="profile">
-        <AvatarPicker onSelect={(avatar) => saveProfile({ avatar, avatarType: 'image/jpeg' })}>
-          <Avatar id={me} profile={{ id: me, name, avatar, fetchedAtMs: 0 }} />
+        <AvatarPicker onSelect={(avatar) => saveProfile({ avatar })}>
+          <Avatar id={me} profile={profile} />
         </AvatarPicker>
         {IS_EMBEDDED && <h2 dir="auto">{name}</h2>}
         <p>
@@ -100,16 +102,21 @@ function Sound(): ReactNode {
 function Notifications(): ReactNode {
   const roost = useRoost()
   const [state, setState] = useState<'on' | 'off' | 'denied'>()
-  useEffect(() => void areNotificationsEnabled().then((isOn) => setState(isOn ? 'on' : 'off')), [])
+  const refresh = async (): Promise<void> =>
+    setState((await areNotificationsEnabled()) ? 'on' : 'off')
+  // biome-ignore lint/correctness/useExhaustiveDependencies: reads the setting on mount
+  useEffect(() => attempt(refresh), [])
   if (typeof Notification === 'undefined' || !navigator.serviceWorker) return null
   const toggle = async (): Promise<void> => {
-    if (state === 'on') await disableNotifications(roost)
-    setState(state === 'on' ? 'off' : (await enableNotifications(roost)) ? 'on' : 'denied')
+    try {
+      if (state === 'on') await disableNotifications(roost)
+      setState(state === 'on' ? 'off' : (await enableNotifications(roost)) ? 'on' : 'denied')
+    } catch (error) {
+      await refresh()
+      // Without a push service, notifications still work while a tab is open, as the row says.
+      if (state === 'on' || !(await areNotificationsEnabled())) throw error
+    }
   }
-  const handlePress = (): void =>
-    void toggle().catch(() =>
-      areNotificationsEnabled().then((isOn) => setState(isOn ? 'on' : 'off')),
-    )
   const trailing = <span className="trailing">{state === 'on' ? strings.on : strings.off}</span>
   const subtitle =
     state === 'denied'
@@ -123,7 +130,7 @@ function Notifications(): ReactNode {
       name={strings.notifications}
       subtitle={subtitle}
       trailing={trailing}
-      onPress={handlePress}
+      onPress={toggle}
     />
   )
 }
@@ -139,32 +146,33 @@ const OfflineHint = (): ReactNode =>
 
 export function Devices(): ReactNode {
   const roost = useRoost()
-  const action = useAsyncAction()
-  const [deviceToRemove, setDeviceToRemove] = useState<{ name: string; device: number }>()
+  const [deviceToRemove, setDeviceToRemove] = useState<Device>()
+  const [removed, setRemoved] = useState<number[]>([])
+  // The system chat has a notice for each device that is added or removed.
   const devices = useQuery(
     'devices',
-    async (roost) => (await roost.accounts.listDevices({})).devices,
-  )
-  const remove = (device: number): void =>
-    action.run(async () => {
-      await roost.accounts.removeDevice({ device })
-      // An empty update emits `changed`, which refetches the device list.
-      await roost.updateChat(roost.account?.user ?? '', {})
-    })
+    (roost) => roost.listDevices(),
+    affectsChat(SYSTEM_CHAT),
+  )?.devices.filter(({ number }) => !removed.includes(number))
+  const remove = async ({ number }: Device, wipe: boolean): Promise<void> => {
+    await roost.removeDevice(number, wipe)
+    setRemoved((removed) => [...removed, number])
+  }
   return (
     <Panel title={strings.devices} backTo={panelPath('settings')}>
-      <ErrorMessage text={action.error} />
       {!devices && <OfflineHint />}
       <ul className="rows">
-        {devices?.map(({ name, device, isCaller, lastSeenDay }) => (
+        {devices?.map((device) => (
           <Row
-            key={name}
-            icon={/android|iphone|ipad|phone/i.test(name) ? 'phone' : 'laptop'}
-            name={name}
+            key={device.number}
+            icon={/android|iphone|ipad|phone/i.test(device.name) ? 'phone' : 'laptop'}
+            name={device.name}
             subtitle={
-              isCaller ? strings.thisBrowser : strings.lastActive(formatUtcDay(lastSeenDay))
+              device.isCurrent
+                ? strings.thisBrowser
+                : strings.lastActive(formatUtcDay(device.lastSeenDay))
             }
-            onPress={isCaller ? undefined : () => setDeviceToRemove({ name, device })}
+            onPress={device.isCurrent ? undefined : () => setDeviceToRemove(device)}
           />
         ))}
       </ul>
@@ -180,7 +188,12 @@ export function Devices(): ReactNode {
             {
               text: strings.remove,
               isDestructive: true,
-              onPress: () => remove(deviceToRemove.device),
+              onPress: () => remove(deviceToRemove, false),
+            },
+            {
+              text: strings.removeAndDeleteChats,
+              isDestructive: true,
+              onPress: () => remove(deviceToRemove, true),
             },
           ]}
           cancelLabel={strings.keep}
@@ -193,29 +206,29 @@ export function Devices(): ReactNode {
 export function LinkDevice(): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
-  const [{ code, secret }, setLink] = useState({ code: '', secret: '' })
+  const [{ code, linkSecret }, setLink] = useState({ code: '', linkSecret: '' })
   const user = roost.account?.user ?? ''
   // biome-ignore lint/correctness/useExhaustiveDependencies: `action` changes on every render
   useEffect(() => {
-    action.run(async () => {
-      const { code } = await roost.accounts.createLinkCode({})
-      setLink({ code, secret: await (await roost.history()).createLinkSecret() })
-    })
+    action.run(() => roost.createLinkCode().then(setLink))
   }, [roost])
   // A link code is single-use. Once it is used, go back to the device list, which shows the new
   // device.
+  const lastAddedId = useQuery(
+    'device added',
+    async (roost) =>
+      (await roost.getMessages(SYSTEM_CHAT, 10)).findLast(
+        ({ content }) => content.type === 'accountChanged' && content.change === 'deviceAdded',
+      )?.localId ?? 0,
+    affectsChat(SYSTEM_CHAT),
+  )
+  const idAtOpen = useRef<number>(undefined)
   useEffect(() => {
-    const openedAtMs = Date.now()
-    return roost.subscribe(async (event) => {
-      const [last] = affectsChat(SYSTEM_CHAT)(event) ? await roost.getMessages(SYSTEM_CHAT, 1) : []
-      // The user may have moved on while the message was being read.
-      if (currentPath() !== panelPath('link')) return
-      const isDeviceAdded =
-        last?.content.type === 'account' && last.content.change.type === 'device-added'
-      // Sort keys are based on the time in microseconds.
-      if (isDeviceAdded && last.sortKey >= openedAtMs * 1000) navigateBack(panelPath('devices'))
-    })
-  }, [roost])
+    idAtOpen.current ??= lastAddedId
+    // The user may have moved on while the notice was being read.
+    if (lastAddedId && lastAddedId !== idAtOpen.current && currentPath() === panelPath('link'))
+      navigateBack(panelPath('devices'))
+  }, [lastAddedId])
   return (
     <Panel title={strings.linkDevice} backTo={panelPath('devices')}>
       <ol className="list">
@@ -225,7 +238,7 @@ export function LinkDevice(): ReactNode {
       </ol>
       <ErrorMessage text={action.error} />
       <div className="card">
-        <QrCode text={code && deviceLinkUrl(user, code, secret)} label={strings.qrCode} />
+        <QrCode text={code && deviceLinkUrl(user, code, linkSecret)} label={strings.qrCode} />
         <p>{strings.linkManually}</p>
         <p>
           <bdi className="numeric">{formatPhoneNumber(user) || user}</bdi>
@@ -242,19 +255,15 @@ export function RegistrationLock(): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
   const [code, setCode] = useState('')
-  const hasLock = useQuery(
-    'lock',
-    async (roost) => (await roost.accounts.listDevices({})).hasRegistrationLock,
-  )
+  const [savedLock, setSavedLock] = useState<boolean>()
+  const deviceList = useQuery('devices', (roost) => roost.listDevices())
+  const hasLock = savedLock ?? deviceList?.hasRegistrationLock
   const submit = (event: FormEvent): void => {
     event.preventDefault()
     action.run(async () => {
-      await roost.accounts.setRegistrationLock(
-        hasLock ? { lock: '', current: code } : { lock: code, current: '' },
-      )
+      await (hasLock ? roost.setRegistrationLock('', code) : roost.setRegistrationLock(code))
       setCode('')
-      // An empty update emits `changed`, which refetches the lock state.
-      await roost.updateChat(roost.account?.user ?? '', {})
+      setSavedLock(!hasLock)
     })
   }
   const input = { minLength: 6, maxLength: 64, required: true, autoComplete: 'off' }
@@ -291,16 +300,13 @@ export function RegistrationLock(): ReactNode {
 
 export function BlockedUsers(): ReactNode {
   const roost = useRoost()
-  const action = useAsyncAction()
-  const users = useQuery('blocked', async (roost) => (await roost.accounts.listBlocked({})).users)
-  const unblock = (user: string): void => action.run(() => setBlocked(roost, user, false))
+  const users = useQuery('blocked', (roost) => roost.getBlocked(), affectsProfiles())
+  const unblock = (user: string): void => attempt(() => setBlocked(roost, user, false))
   return (
     <Panel title={strings.blockedUsers} backTo={panelPath('settings')}>
-      <ErrorMessage text={action.error} />
-      {!users && <OfflineHint />}
       {users?.length === 0 && <p className="lead">{strings.noBlockedUsers}</p>}
       <ul className="rows">
-        {users?.map((user) => (
+        {users?.map(({ id: user }) => (
           <UserRow
             key={user}
             id={user}

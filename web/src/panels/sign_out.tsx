@@ -1,32 +1,21 @@
 /** Signing out and deleting the account. Both first warn about what will be lost. */
 
 import { type FormEvent, type ReactNode, useState } from 'react'
-import type { Roost } from 'roost-sdk-js'
 import { ErrorMessage, useAsyncAction } from '../components/async_action'
 import { ConfirmDialog } from '../components/confirm_dialog'
 import { Field } from '../components/form'
 import { Icon } from '../components/icon'
 import { Panel } from '../components/panel'
-import { clearPendingDrafts } from '../conversation/draft'
-import { useConnection, useQuery, useRoost } from '../hooks'
+import { useConnection, usePendingCount, useQuery, useRoost } from '../hooks'
 import { strings } from '../i18n'
-import { resetNotifications } from '../notifications'
 import { panelPath } from '../routes'
-
-async function signOut(roost: Roost): Promise<void> {
-  clearPendingDrafts(roost.account?.user)
-  await roost.signOut()
-  await resetNotifications()
-  history.replaceState(null, '', location.pathname)
-  location.reload()
-}
 
 export function SignOutDialog({ onClose }: { onClose: () => void }): ReactNode {
   const roost = useRoost()
   const action = useAsyncAction()
   const [isClosed, setClosed] = useState(false)
   const isOffline = ['offline', 'connecting'].includes(useConnection().type)
-  const pendingCount = useQuery('pendingCount', (roost) => roost.pendingCount())
+  const pendingCount = usePendingCount()
   if (action.error)
     return (
       <ConfirmDialog
@@ -41,7 +30,7 @@ export function SignOutDialog({ onClose }: { onClose: () => void }): ReactNode {
   if (pendingCount === undefined || isClosed) return null
   const confirm = () => {
     setClosed(true)
-    action.run(() => signOut(roost))
+    action.run(() => roost.signOut())
   }
   return (
     <ConfirmDialog
@@ -71,19 +60,12 @@ export function DeleteAccount(): ReactNode {
   const action = useAsyncAction()
   const [lock, setLock] = useState('')
   const [isConfirming, setConfirming] = useState(false)
-  const hasLock = useQuery(
-    'lock',
-    async (roost) => (await roost.accounts.listDevices({})).hasRegistrationLock,
-  )
+  const hasLock = useQuery('lock', async (roost) => (await roost.listDevices()).hasRegistrationLock)
   const handleSubmit = (event: FormEvent): void => {
     event.preventDefault()
     setConfirming(true)
   }
-  const deleteAccount = (): void =>
-    action.run(async () => {
-      await roost.accounts.deleteAccount({ user: roost.account?.user, lock })
-      await signOut(roost)
-    })
+  const deleteAccount = (): void => action.run(() => roost.deleteAccount(lock))
   return (
     <Panel title={strings.deleteAccount} backTo={panelPath('settings')}>
       <form className="fields" onSubmit={handleSubmit}>
