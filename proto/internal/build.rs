@@ -73,6 +73,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".roost.storage.v1.SendItem.relates_to")
         .boxed(".roost.storage.v1.SendItem.last_removal")
         .boxed(".roost.storage.v1.Ack.read")
+        // Boxed because it is set only for devices with a push target.
+        .boxed(".roost.storage.v1.Device.silent")
         // Boxed because it is set only for service accounts.
         .boxed(".roost.storage.v1.User.webhook")
         .compile_fds(all_descriptors)?;

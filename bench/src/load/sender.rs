@@ -135,6 +135,8 @@ impl Sender {
             .bodies
             .generate(message.due, seed, self.body_bytes);
         self.session.send(ClientFrameKind::Send(Send {
+            after_order: 0,
+            original_order: 0,
             content_hash: 0,
             file_id: String::new(),
             id: message.id.to_string(),

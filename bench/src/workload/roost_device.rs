@@ -184,6 +184,7 @@ impl RoostDevice {
             if self.marks_read && users::number(&envelope.from) != Some(self.device.account) {
                 let is_direct = envelope.group.is_empty();
                 let mark = ReadMark {
+                    is_private: false,
                     from: if is_direct {
                         envelope.from
                     } else {

@@ -37,7 +37,7 @@ pub enum Budget {
     PinRequests = 6,
     /// PIN verification attempts.
     PinAttempts = 7,
-    /// Attempts to redeem a link code.
+    /// Attempts to redeem a link code, or to sign out a device without its key.
     LinkAttempts = 8,
     /// Logins with invalid credentials.
     FailedLogins = 9,
@@ -354,6 +354,11 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         Command::AddDevice(add) if !add.link_hash.is_empty() => Policy::for_subject(&add.user)
             .with_cost(Cost::of(Budget::LinkAttempts))
             .requiring_time(),
+        Command::RemoveDevice(remove) if !remove.key_hash.is_empty() => {
+            Policy::for_subject(&remove.user)
+                .with_cost(Cost::of(Budget::LinkAttempts))
+                .requiring_time()
+        }
         Command::AddAppUser(add) => Policy::for_owner(&add.user)
             .with_cost(Cost::of(Budget::Changes))
             .requiring_time(),

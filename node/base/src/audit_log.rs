@@ -25,6 +25,8 @@ use crate::ids::UserHash;
 pub enum Action {
     AddDevice,
     RemoveDevice,
+    /// A user has removed a device, and told it to delete its chats.
+    WipeDevice,
     RemoveAllDevices,
     RemoveAccount,
     Suspend,

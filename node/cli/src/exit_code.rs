@@ -47,6 +47,7 @@ impl Exit {
         match rejection.code {
             Code::Unauthenticated
             | Code::RegisteredElsewhere
+            | Code::DeviceWiped
             | Code::Forbidden
             | Code::WrongPin
             | Code::PinExpired

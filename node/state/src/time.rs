@@ -16,7 +16,7 @@ use roost_proto::storage::{AppliedState, Batch, Uptime};
 pub(crate) const DAY_MS: u64 = 86_400_000;
 
 /// Maximum amount by which a sender's clock may be ahead of the time reported to clients.
-pub(crate) const CLOCK_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
+pub const CLOCK_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
 
 /// Uptime without a connected device after which registering the phone number creates a fresh
 /// account. Carriers reassign numbers after a few months, or after 45 days in some countries.
@@ -42,7 +42,8 @@ pub(crate) fn day(time_ms: u64) -> u32 {
 
 /// Returns the first direct message ref of a shard time. It stops growing in the year 2527, to stay
 /// below 2^53 for JavaScript clients.
-pub(crate) fn first_ref(time_ms: u64) -> u64 {
+#[must_use]
+pub fn first_ref(time_ms: u64) -> u64 {
     time_ms.min(1 << 44) * REFS_PER_MS
 }
 

@@ -7,7 +7,7 @@
 
 use roost_base::ids::UserId;
 use roost_messaging::accounts::Identity;
-use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest, Group, GroupAvatar};
+use roost_proto::accounts::{Avatar, ChangeGroupRequest, CreateGroupRequest, Group};
 use roost_proto::peer::PublishedItem;
 use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
 use roost_state::shard::NAMES_MAX;
@@ -102,7 +102,7 @@ pub(crate) async fn handle(
         RoomRequest::SetVCard(vcard) => {
             let profile = parse_vcard(&vcard)?;
             ChangeGroupRequest {
-                avatar: Some(GroupAvatar {
+                avatar: Some(Avatar {
                     avatar: profile.avatar,
                     avatar_type: profile.avatar_type,
                 }),

@@ -3,7 +3,9 @@
 
 use prost::Message as _;
 use roost_messaging::accounts::{Accounts, Identity};
-use roost_proto::accounts::{Profile, SetBlockedRequest, SetContactRequest, SubscribeRequest};
+use roost_proto::accounts::{
+    Avatar, SetBlockedRequest, SetContactRequest, SubscribeRequest, UpdateProfileRequest,
+};
 use roost_proto::v1::{Contact, ContactNotice, Subscription};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
@@ -100,16 +102,17 @@ pub(crate) async fn handle(
             return Ok(Some(to_vcard(&profile)));
         }
         RosterRequest::SetProfile(vcard) => {
-            // A vCard has no visibility settings, so keep the existing ones.
-            let existing = accounts.get_profile(caller, caller.user.as_str()).await;
-            let existing = existing.map_err(to_failure)?;
-            let profile = Profile {
-                contacts_only: existing.contacts_only,
-                is_unlisted: existing.is_unlisted,
-                ..parse_vcard(&vcard)?
+            let profile = parse_vcard(&vcard)?;
+            let update = UpdateProfileRequest {
+                name: Some(profile.name),
+                avatar: Some(Avatar {
+                    avatar: profile.avatar,
+                    avatar_type: profile.avatar_type,
+                }),
+                ..UpdateProfileRequest::default()
             };
             accounts
-                .set_profile(caller, profile)
+                .update_profile(caller, update)
                 .await
                 .map_err(to_failure)?;
         }

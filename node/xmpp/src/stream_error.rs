@@ -42,7 +42,10 @@ impl From<Error> for CloseReason {
     fn from(error: Error) -> Self {
         let condition = match error.code() {
             Code::Displaced => "conflict",
-            Code::Unauthenticated | Code::RegisteredElsewhere | Code::Suspended => "not-authorized",
+            Code::Unauthenticated
+            | Code::RegisteredElsewhere
+            | Code::DeviceWiped
+            | Code::Suspended => "not-authorized",
             Code::Internal => "internal-server-error",
             _ => "system-shutdown",
         };

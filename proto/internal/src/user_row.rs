@@ -1,8 +1,8 @@
 //! The invariants of rows, and the operations with which the parts of `User` keep theirs.
 
 use crate::storage::{
-    CleanupState, Device, GroupRow, History, OutboxHead, Ownership, PushState, Queue, ReceiptInbox,
-    User,
+    Alert, CleanupState, Device, GroupRow, History, OutboxHead, Ownership, PushState, Queue,
+    ReceiptInbox, SilentRequest, User,
 };
 use crate::v1::{Envelope, Kind};
 
@@ -45,11 +45,23 @@ impl User {
         device.cursor_seq.max(self.queue.trimmable_seq)
     }
 
-    /// Whether a message that triggers an alert is pending for this device.
+    /// Returns the seq up to which a device has nothing new to fetch.
     #[must_use]
-    pub fn has_pending_alert(&self, device: &Device, now_ms: u64) -> bool {
-        self.push.alert_seq > self.acked_seq(device).max(device.history_seq)
-            && now_ms < self.push.alert_until_ms
+    pub fn seen_seq(&self, device: &Device) -> u64 {
+        self.acked_seq(device).max(device.history_seq)
+    }
+
+    /// Returns the alerts whose messages a device can still fetch.
+    pub fn pending_alerts(&self, device: &Device, now_ms: u64) -> impl Iterator<Item = &Alert> {
+        let seen_seq = self.seen_seq(device);
+        let alerts = self.push.alerts.iter();
+        alerts.filter(move |it| it.last_seq > seen_seq && now_ms < it.until_ms)
+    }
+
+    /// Whether a device has yet to fetch the entry for which a silent push was requested.
+    #[must_use]
+    pub fn is_pending(&self, device: &Device, request: Option<SilentRequest>) -> bool {
+        request.is_some_and(|it| it.seq > self.seen_seq(device))
     }
 
     /// Whether entries are pending for this service account's webhook.
@@ -185,30 +197,11 @@ impl ReceiptInbox {
 
 impl PushState {
     fn check(&self, queue: &Queue) -> Result<(), &'static str> {
-        let newest = self.alert_seq.max(self.silent_seq).max(self.urgent_seq);
+        let is_valid = |it: &Alert| it.first_seq <= it.last_seq && it.last_seq < queue.next_seq;
         require([
-            (newest < queue.next_seq, "pushed seqs < next_seq"),
-            (
-                self.earlier_alert_seq <= self.alert_seq,
-                "earlier_alert_seq <= alert_seq",
-            ),
+            (self.urgent_seq < queue.next_seq, "urgent_seq < next_seq"),
+            (self.alerts.iter().all(is_valid), "alerts are in the queue"),
         ])
-    }
-
-    /// Records that entry `seq`, which has the ref `ref_seq` in its chat, triggers an alert.
-    pub fn record_alert(&mut self, seq: u64, chat_hash: u64, ref_seq: u64, expires_ms: u64) {
-        if self.alert_chat_hash != chat_hash {
-            (self.alert_chat_hash, self.earlier_alert_seq) = (chat_hash, self.alert_seq);
-        }
-        (self.alert_seq, self.alert_ref_seq) = (seq, ref_seq);
-        self.alert_until_ms = self.alert_until_ms.max(expires_ms);
-    }
-
-    /// Withdraws the latest alert if it is for this chat, and for a message up to `ref_seq`.
-    pub fn withdraw_alert(&mut self, chat_hash: u64, ref_seq: u64) {
-        if self.alert_chat_hash == chat_hash && ref_seq >= self.alert_ref_seq {
-            (self.alert_chat_hash, self.alert_seq) = (0, self.earlier_alert_seq);
-        }
     }
 }
 

@@ -59,6 +59,8 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         ..Hello::default()
     };
     let send = Send {
+        after_order: 0,
+        original_order: 0,
         content_hash: 0,
         file_id: String::new(),
         id: "m-1".to_owned(),
@@ -76,6 +78,7 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         excluded: Vec::new(),
     };
     let read = ReadMark {
+        is_private: false,
         from: "bob".to_owned(),
         up_to: cursor,
         message_ref: cursor,

@@ -175,8 +175,13 @@ impl Accounts {
     ) -> Result<CallResult<()>> {
         let call = async |mut client: Stub| {
             let name = name.to_owned();
-            let request =
-                authenticated_request(RemoveDeviceRequest { device: 0, name }, credentials)?;
+            let request = authenticated_request(
+                RemoveDeviceRequest {
+                    name,
+                    ..RemoveDeviceRequest::default()
+                },
+                credentials,
+            )?;
             client.remove_device(request).await
         };
         let response = self.call_with_retry(call).await?;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use roost_client::{
-    AccountClient, Accounts, AttachOptions, Client, Credentials, Cursor, Error, File, Incoming,
-    SendOptions,
+    AccountClient, Accounts, AttachOptions, Client, Code, Credentials, Cursor, Error, File,
+    Incoming, SendOptions,
 };
 use roost_proto::admin::OwnedFile;
 use roost_test_harness::backups::{Backups, start_empty_nodes};
@@ -487,10 +487,12 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
     cluster.add_device(ANN, "old").await?;
     cluster.admin()?.remove_account(ANN).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
+    let lost = cluster.add_device(ANN, "lost").await?;
     backups
         .run(&["backup"], &[])
         .await?
         .expect(cli_runner::OK)?;
+    account_client(&cluster, &ann)?.wipe_device("lost").await?;
     run_cli(&["account", "webhook", "moved", "http://127.0.0.1:9/new"]).await?;
     run_cli(&["account", "webhook", "closed", "--off"]).await?;
     for suspended in [true, false] {
@@ -521,6 +523,11 @@ async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<
         Client::connect(cluster.client_options(&ann))?
             .ready()
             .await?;
+        let rejection = account_client(&cluster, &lost)?.list_devices().await;
+        ensure!(
+            matches!(&rejection, Err(Error::Unauthenticated(it)) if it.code == Code::DeviceWiped),
+            "{rejection:?}"
+        );
         for service in ["moved", "closed"] {
             let service = cluster
                 .admin()?

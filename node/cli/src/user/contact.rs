@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Subcommand;
 use roost_base::ids::UserId;
-use roost_client::wire::accounts::{Profile, SetContactRequest};
+use roost_client::wire::accounts::{Avatar, Profile, SetContactRequest, UpdateProfileRequest};
 use roost_client::{Contact, Subscription};
 
 use crate::connection_args::{IdentityArgs, ServerArgs, parse_user};
@@ -210,21 +210,22 @@ pub(crate) fn read_avatar(file: &Path) -> Result<(bytes::Bytes, String), Failure
 
 pub(crate) async fn profile(args: ProfileArgs, server: &ServerArgs) -> Result<Exit, Failure> {
     let account = server.account_client(&args.caller.identity)?;
-    let target = args.user.as_ref().unwrap_or(&args.caller.identity.user);
-    let mut profile = account.profile(target.as_str()).await?;
-    let is_query = args.name.is_none() && args.avatar.is_none();
-    if is_query && args.contacts_only.is_none() && args.unlisted.is_none() {
+    let avatar = args.avatar.as_deref().map(read_avatar).transpose()?;
+    let update = UpdateProfileRequest {
+        name: args.name,
+        avatar: avatar.map(|(avatar, avatar_type)| Avatar {
+            avatar,
+            avatar_type,
+        }),
+        contacts_only: args.contacts_only,
+        is_unlisted: args.unlisted,
+    };
+    if update == UpdateProfileRequest::default() {
+        let target = args.user.as_ref().unwrap_or(&args.caller.identity.user);
+        let profile = account.profile(target.as_str()).await?;
         writeln!(std::io::stdout(), "{}", format_profile(&profile))?;
-        return Ok(Exit::Done);
+    } else {
+        account.update_profile(update).await?;
     }
-    if let Some(name) = args.name {
-        profile.name = name;
-    }
-    if let Some(file) = args.avatar {
-        (profile.avatar, profile.avatar_type) = read_avatar(&file)?;
-    }
-    profile.contacts_only = args.contacts_only.unwrap_or(profile.contacts_only);
-    profile.is_unlisted = args.unlisted.unwrap_or(profile.is_unlisted);
-    account.set_profile(profile).await?;
     Ok(Exit::Done)
 }

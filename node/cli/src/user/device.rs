@@ -85,6 +85,9 @@ are still queued, and all later ones.")]
         /// The device to remove.
         #[arg(value_name = "NAME", value_parser = parse_device)]
         name: String,
+        /// Also tell the device to delete its chats when it next connects.
+        #[arg(long)]
+        wipe: bool,
     },
     /// Add a password-authenticated device for third-party clients, and print its password. It can
     /// send and receive messages but cannot change your account.
@@ -173,7 +176,9 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             name,
             new_name,
         } => rename(&caller.identity, &name, &new_name, server).await?,
-        Action::Remove { caller, name } => remove(&caller.identity, &name, server).await?,
+        Action::Remove { caller, name, wipe } => {
+            remove(&caller.identity, &name, wipe, server).await?
+        }
         Action::Password { caller, device } => {
             let response = server.account_client(&caller.identity)?;
             let response = response.add_password_device(&device).await?;
@@ -284,9 +289,18 @@ async fn rename(
     Ok(())
 }
 
-async fn remove(identity: &Identity, name: &str, server: &ServerArgs) -> Result<(), Failure> {
+async fn remove(
+    identity: &Identity,
+    name: &str,
+    wipe: bool,
+    server: &ServerArgs,
+) -> Result<(), Failure> {
     let account = server.account_client(identity)?;
-    account.remove_device(name).await?;
+    if wipe {
+        account.wipe_device(name).await?;
+    } else {
+        account.remove_device(name).await?;
+    }
     Credentials::remove(&server.credentials_dir()?, identity.user.as_str(), name)?;
     writeln!(std::io::stdout(), "removed {name}")?;
     Ok(())

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Subcommand, ValueEnum};
 use roost_base::ids::UserId;
 use roost_client::role_name;
-use roost_client::wire::accounts::{ChangeGroupRequest, Group, GroupAvatar};
+use roost_client::wire::accounts::{Avatar, ChangeGroupRequest, Group};
 use roost_client::wire::v1::{GroupMember, GroupRole};
 
 use crate::connection_args::{IdentityArgs, ServerArgs, parse_user};
@@ -222,7 +222,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         ),
         Action::Avatar { target, file } => {
             let (avatar, avatar_type) = read_avatar(&file)?;
-            let avatar = Some(GroupAvatar {
+            let avatar = Some(Avatar {
                 avatar,
                 avatar_type,
             });

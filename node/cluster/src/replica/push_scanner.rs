@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_base::ids::{DeviceId, UserId, UserRef};
-use roost_proto::storage::{DeviceRef, WakeDevices, command};
-use roost_state::shard::required_push;
+use roost_base::ids::{DeviceId, UserId};
+use roost_proto::storage::{Device, DeviceRef, WakeDevices, command};
+use roost_state::shard::needs_push;
 use tokio::time::Instant;
 
 use super::{Error, Replica, reader};
@@ -86,10 +86,9 @@ impl PushScanner {
             if devices.is_empty() {
                 return Ok(());
             }
-            let devices = filter_needing_push(replica, devices)?;
-            if !devices.is_empty() {
-                let wake = command::Command::WakeDevices(WakeDevices { devices });
-                replica.propose(wake).await?;
+            let wake = wake_command(replica, devices)?;
+            if !wake.devices.is_empty() {
+                replica.propose(command::Command::WakeDevices(wake)).await?;
             }
         }
     }
@@ -112,7 +111,7 @@ impl PushScanner {
             let user = reader.user(name.to_ref()).map_err(on_error)?;
             let user = user.unwrap_or_default();
             let devices = user.devices.iter();
-            let targets = devices.filter(|device| required_push(&user, device, now_ms).is_some());
+            let targets = devices.filter(|device| needs_push(&user, device, now_ms));
             candidates.extend(targets.map(|device| (name.clone(), DeviceId(device.device))));
         }
         let last_queue = queues.into_iter().last();
@@ -127,33 +126,30 @@ impl PushScanner {
     }
 }
 
-/// Returns the subset of `devices` that are offline and need a push notification.
-fn filter_needing_push(
-    replica: &Replica,
-    devices: Vec<DeviceRef>,
-) -> Result<Vec<DeviceRef>, Error> {
+/// Returns the command for those of `devices` that are offline and need a push notification.
+fn wake_command(replica: &Replica, devices: Vec<DeviceRef>) -> Result<WakeDevices, Error> {
     let view = replica.view();
     let now_ms = replica.clock.now_ms();
     let reader = reader(&view);
-    let mut targets = Vec::new();
+    let mut wake = WakeDevices::default();
     for device in devices {
-        let user = reader.user(UserRef::new(&device.user));
+        let Ok(user_id) = UserId::parse(&device.user) else {
+            continue;
+        };
+        let user = reader.user(user_id.to_ref());
         let user = user.map_err(|error| replica.handle_read_error(error))?;
         let user = user.unwrap_or_default();
-        let mut rows = user.devices.iter();
-        let row = rows.find(|row| row.device == device.device);
-        if row.is_some_and(|row| required_push(&user, row, now_ms).is_some())
-            && is_offline(replica, &device)
-        {
-            targets.push(device);
+        let is_attached =
+            |row: &Device| replica.delivery.is_attached(&user_id, DeviceId(row.device));
+        let row = user.devices.iter().find(|row| row.device == device.device);
+        if row.is_some_and(|row| needs_push(&user, row, now_ms) && !is_attached(row)) {
+            if user.devices.iter().any(is_attached) {
+                wake.attached_users.push(device.user.clone());
+            }
+            wake.devices.push(device);
         }
     }
-    Ok(targets)
-}
-
-fn is_offline(replica: &Replica, device: &DeviceRef) -> bool {
-    let user = UserId::parse(&device.user);
-    user.is_ok_and(|user| !replica.delivery.is_attached(&user, DeviceId(device.device)))
+    Ok(wake)
 }
 
 fn device_name((user, device): (UserId, DeviceId)) -> DeviceRef {

@@ -92,13 +92,15 @@ impl Replica {
             self.last_seen
                 .record_login(user, device, request.is_for_session, now_ms);
         }
+        let now = self.clock.now();
         Ok(AuthenticateResponse {
             error: None,
             cursor: Some(Cursor {
                 incarnation: row.incarnation,
                 seq: device.cursor_seq,
             }),
-            server_time_ms: self.clock.now().client_time_ms(self.dedup_window_ms),
+            server_time_ms: now.client_time_ms(self.dedup_window_ms),
+            shard_time_ms: now.shard_ms,
             epoch: Some(self.delivery.next_epoch(term, self.id)),
             has_password: device.has_password,
             has_other_devices: row.devices.len() > 1,

@@ -7,8 +7,8 @@ use futures::stream::{self, StreamExt as _};
 use roost_base::ids::{ShardId, UserId};
 use roost_client::sanitize_display_name;
 use roost_proto::accounts::{
-    ContactList, FindContactsRequest, FoundContact, FoundContacts, Profile, Profiles,
-    SetContactRequest, SubscribeRequest,
+    Avatar, ContactList, FindContactsRequest, FoundContact, FoundContacts, Profile, Profiles,
+    SetContactRequest, SubscribeRequest, UpdateProfileRequest,
 };
 use roost_proto::peer::{FindUsers, ReadContacts, ReadProfile, shard_request, shard_response};
 use roost_proto::storage::{Access, SetContact, SetProfile, Subscribe, command};
@@ -29,9 +29,6 @@ const PROFILES_MAX: usize = 100;
 const PROFILE_CONCURRENCY: usize = 25;
 /// Timeout for reading each profile in a batch request.
 const PROFILE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Total size of avatars, in bytes, at which a response stops including more profiles. By default,
-/// gRPC clients reject responses over 4 MiB.
-const RESPONSE_AVATAR_BYTES_MAX: usize = 2 << 20;
 /// Maximum length of a user's name, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 128;
 /// Maximum number of groups per contact.
@@ -194,14 +191,13 @@ impl Accounts {
     /// shard does not respond.
     pub async fn get_profile(&self, identity: &Identity, user: &str) -> Result<Profile, Error> {
         let user = UserId::parse(user).map_err(invalid)?;
-        let query = profile_query(identity, &user);
+        let query = shard_request::Request::ReadProfile(profile_query(identity, &user));
         extract_profile(self.query(identity.caller(), &user, query).await?)
     }
 
-    /// Returns the profiles of several users. A user whose shard does not respond within
-    /// [`PROFILE_TIMEOUT`] is omitted, so that one slow shard does not delay the whole response.
-    /// Once the response reaches [`RESPONSE_AVATAR_BYTES_MAX`], the remaining users are omitted
-    /// too. Strangers are omitted while the caller's lookup budget is exhausted.
+    /// Returns the profiles of several users, without their avatars. A user whose shard does not
+    /// respond within [`PROFILE_TIMEOUT`] is omitted, so that one slow shard does not delay the
+    /// whole response. Strangers are omitted while the caller's lookup budget is exhausted.
     ///
     /// # Errors
     /// `INVALID`; `TOO_MANY_REQUESTS` after too many profile reads.
@@ -215,7 +211,13 @@ impl Accounts {
         }
         let users = users.iter().map(|user| UserId::parse(user));
         let users: Vec<UserId> = users.collect::<Result<_, _>>().map_err(invalid)?;
-        let query = |user| (self.router.shard_of(user), profile_query(identity, user));
+        let query = |user| {
+            let query = shard_request::Request::ReadProfile(ReadProfile {
+                omits_avatar: true,
+                ..profile_query(identity, user)
+            });
+            (self.router.shard_of(user), query)
+        };
         let caller = identity.caller();
         let queries = users.iter().map(query).collect();
         let admitted_queries = self.limiter.admit(&caller, queries).await?;
@@ -228,16 +230,10 @@ impl Accounts {
         let mut reads =
             stream::iter(reads.collect::<Vec<_>>()).buffer_unordered(PROFILE_CONCURRENCY);
         let mut result = Profiles::default();
-        let mut avatar_bytes = 0;
         let mut rejection = None;
-        while avatar_bytes < RESPONSE_AVATAR_BYTES_MAX
-            && let Some((user, response)) = reads.next().await
-        {
+        while let Some((user, response)) = reads.next().await {
             match response.map(|response| response.and_then(extract_profile)) {
-                Ok(Ok(profile)) => {
-                    avatar_bytes += profile.avatar.len();
-                    result.profiles.insert(user.to_string(), profile);
-                }
+                Ok(Ok(profile)) => drop(result.profiles.insert(user.to_string(), profile)),
                 Ok(Err(error)) if error.code() == Code::TooManyRequests => rejection = Some(error),
                 Ok(Err(_)) | Err(_) => {}
             }
@@ -248,12 +244,33 @@ impl Accounts {
         }
     }
 
-    /// Sets the user's profile and notifies their contacts.
+    /// Replaces the user's profile and notifies their contacts.
+    ///
+    /// # Errors
+    /// See [`Accounts::update_profile`].
+    pub async fn set_profile(&self, identity: &Identity, profile: Profile) -> Result<(), Error> {
+        let update = UpdateProfileRequest {
+            name: Some(profile.name),
+            avatar: Some(Avatar {
+                avatar: profile.avatar,
+                avatar_type: profile.avatar_type,
+            }),
+            contacts_only: Some(profile.contacts_only),
+            is_unlisted: Some(profile.is_unlisted),
+        };
+        self.update_profile(identity, update).await
+    }
+
+    /// Changes some fields of the user's profile and notifies their contacts.
     ///
     /// # Errors
     /// `INVALID` if a field is too long, or a rejection by the shard.
-    pub async fn set_profile(&self, identity: &Identity, profile: Profile) -> Result<(), Error> {
-        self.store_profile(identity, profile).await?;
+    pub async fn update_profile(
+        &self,
+        identity: &Identity,
+        update: UpdateProfileRequest,
+    ) -> Result<(), Error> {
+        self.store_profile(identity, update).await?;
         self.announce_profile(identity);
         Ok(())
     }
@@ -267,32 +284,35 @@ impl Accounts {
         self.broadcast_pubsub_event(identity, event, Access::Contacts);
     }
 
-    /// Like [`Accounts::set_profile`], but does not notify contacts. For callers that are about to
-    /// make another change.
-    pub async fn store_profile(&self, identity: &Identity, profile: Profile) -> Result<(), Error> {
-        let profile = Profile {
-            name: sanitize_display_name(&profile.name),
-            ..profile
-        };
-        validate_text_field("a name", &profile.name, NAME_BYTES_MAX)?;
-        validate_avatar(&profile.avatar, &profile.avatar_type)?;
+    /// Like [`Accounts::update_profile`], but does not notify contacts. For callers that are about
+    /// to make another change.
+    pub async fn store_profile(
+        &self,
+        identity: &Identity,
+        mut update: UpdateProfileRequest,
+    ) -> Result<(), Error> {
+        if let Some(name) = &mut update.name {
+            *name = sanitize_display_name(name);
+            validate_text_field("a name", name, NAME_BYTES_MAX)?;
+        }
+        if let Some(avatar) = &update.avatar {
+            validate_avatar(&avatar.avatar, &avatar.avatar_type)?;
+        }
         let command = command::Command::SetProfile(SetProfile {
             user: identity.user.to_string(),
             by_device: identity.device,
-            profile: Some(Profile {
-                last_seen_ms: 0,
-                ..profile
-            }),
+            update: Some(update),
         });
         self.propose_as(identity, command).await
     }
 }
 
-fn profile_query(identity: &Identity, user: &UserId) -> shard_request::Request {
-    shard_request::Request::ReadProfile(ReadProfile {
+fn profile_query(identity: &Identity, user: &UserId) -> ReadProfile {
+    ReadProfile {
         user: user.to_string(),
         requester: identity.user.to_string(),
-    })
+        omits_avatar: false,
+    }
 }
 
 fn extract_profile(response: shard_response::Response) -> Result<Profile, Error> {

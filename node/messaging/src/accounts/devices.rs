@@ -4,11 +4,12 @@ use std::ops::RangeInclusive;
 
 use roost_base::auth::{Hash, PasswordKeys};
 use roost_base::ids::{UserId, validate_device_name};
+use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{
     AccountDevice, AddPasswordDeviceRequest, BlockedList, DeleteAccountRequest, DeviceList,
     LinkCode, PasswordDevice, RemoveDeviceRequest, RenameDeviceRequest, SetBlockedRequest,
-    SetPushTargetRequest, SetRegistrationLockRequest,
+    SetPushTargetRequest, SetRegistrationLockRequest, SignOutRequest,
 };
 use roost_proto::peer::{AccountState, ReadAccount, shard_request, shard_response};
 use roost_proto::storage::{
@@ -22,6 +23,7 @@ use super::{
     Accounts, Identity, ephemeral, invalid, lock_hash, normalize_lock, random_code,
     unexpected_response,
 };
+use crate::audit::Auditor;
 use crate::limiter::Caller;
 use crate::push;
 
@@ -146,22 +148,64 @@ impl Accounts {
         self.propose_as(identity, command).await
     }
 
-    /// Removes one of the account's devices. Succeeds even if the device does not exist.
+    /// Removes one of the account's devices. Without `wipe`, succeeds even if the device does not
+    /// exist. A wipe is recorded in the audit log, so that a restore can repeat it.
     ///
     /// # Errors
     /// Fails if the shard rejects the command.
     pub async fn remove_device(
         &self,
+        auditor: &Auditor,
         identity: &Identity,
         request: RemoveDeviceRequest,
     ) -> Result<(), Error> {
+        let mut wiped = None;
+        if request.wipe {
+            let mut devices = self.load_own_account(identity).await?.devices.into_iter();
+            wiped = devices.find(|it| match request.device {
+                0 => it.name == request.name,
+                number => it.device == number,
+            });
+        }
+        let device = wiped.map_or(request.device, |it| it.device);
         let command = command::Command::RemoveDevice(RemoveDevice {
-            device: request.device,
+            device,
             user: identity.user.to_string(),
             name: request.name,
             by_device: identity.device,
+            wipe: request.wipe,
+            ..RemoveDevice::default()
         });
-        self.propose_as(identity, command).await
+        self.propose_as(identity, command).await?;
+        if request.wipe && device != 0 {
+            auditor.record_wipe(&identity.user, device).await;
+        }
+        Ok(())
+    }
+
+    /// Removes a device that has only the hash of its key left. The response is the same whether or
+    /// not there is such a device.
+    ///
+    /// # Errors
+    /// `INVALID` for a malformed user id or hash; `TOO_MANY_REQUESTS`.
+    pub async fn sign_out(
+        &self,
+        connection: &Connection,
+        request: SignOutRequest,
+    ) -> Result<(), Error> {
+        let user = UserId::parse(&request.user).map_err(invalid)?;
+        // Without a hash, the command would need no authorization.
+        if Hash::from_stored(&request.key_hash).is_none() {
+            return Err(invalid("a key hash must be 32 bytes"));
+        }
+        let command = command::Command::RemoveDevice(RemoveDevice {
+            user: request.user,
+            by_device: request.device,
+            key_hash: request.key_hash,
+            ..RemoveDevice::default()
+        });
+        self.propose(self.anonymous_caller(connection), &user, command)
+            .await
     }
 
     /// Blocks or unblocks another user. A blocked user sees this user as offline.

@@ -131,6 +131,7 @@ impl Accounts {
                 from: mark.from,
                 up_to: mark.up_to,
                 message_ref: mark.message_ref,
+                is_private: mark.is_private,
                 has_other_devices: authenticated.has_other_devices,
             });
             self.propose_as(&identity, read)

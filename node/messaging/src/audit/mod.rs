@@ -1,4 +1,4 @@
-//! Records the commands of administrators and service accounts in the audit log.
+//! Records the commands of administrators and service accounts, and users' wipes, in the audit log.
 
 pub mod moderation;
 mod writer;
@@ -101,6 +101,19 @@ impl Auditor {
             ..self.record(Action::Moderate, Some(subject), kind)
         };
         self.execute(request, subject, propose(command)).await
+    }
+
+    /// Logs that a user has wiped a device. Unlike an administrator's command, a wipe must not fail
+    /// because the log does, so it is only logged afterward.
+    pub(crate) async fn record_wipe(&self, user: &UserId, device: u32) {
+        let position = self.log_position(user).await;
+        let line = AuditRecord {
+            device: Some(device),
+            outcome: position.ok().map(Outcome::Done),
+            ..self.record(Action::WipeDevice, Some(user), "")
+        };
+        // A failure has been logged.
+        drop(self.write_line(line).await);
     }
 
     async fn execute<T>(

@@ -348,6 +348,7 @@ async fn retries_later_when_service_is_down() {
         job: Job {
             failures: 0,
             job: Some(job::Job::SendPush(SendPush {
+                is_final: false,
                 user: "+4915100000001".to_owned(),
                 target: Some(target(PushService::Webhook, "phone")),
                 kind: PushKind::Alert.into(),

@@ -94,7 +94,9 @@ impl Acks {
     /// mark is rejected.
     pub(super) fn push_read_mark(&mut self, mark: ReadMark) -> Option<ReadResponse> {
         let reject = |mark, error| Some(read_response(mark, Some(error)));
-        if let Err(error) = UserId::parse(&mark.from) {
+        if !(mark.is_private && mark.from.is_empty())
+            && let Err(error) = UserId::parse(&mark.from)
+        {
             return reject(
                 mark,
                 client_errors::permanent(Code::Invalid, &error.to_string()),
@@ -301,6 +303,7 @@ fn mark_read(context: &SessionContext, mark: &ReadMark) -> storage::MarkRead {
         from: mark.from.clone(),
         up_to: mark.up_to,
         message_ref: mark.message_ref,
+        is_private: mark.is_private,
         has_other_devices: context.has_other_devices.load(Ordering::Relaxed),
     }
 }

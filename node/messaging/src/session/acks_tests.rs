@@ -50,6 +50,7 @@ fn cursor(seq: u64) -> Cursor {
 
 fn read_mark(seq: u64) -> ReadMark {
     ReadMark {
+        is_private: false,
         from: "alice".to_owned(),
         up_to: Some(cursor(seq)),
         message_ref: None,

@@ -280,7 +280,7 @@ fn not_reading() -> roost_proto::v1::Error {
 
 pub(super) fn close_reason(code: Code) -> CloseReason {
     match code {
-        Code::Unauthenticated => "unauthenticated",
+        Code::Unauthenticated | Code::DeviceWiped => "unauthenticated",
         Code::Displaced => "displaced",
         Code::SlowConsumer => "slow_consumer",
         Code::Unavailable => "unavailable",

@@ -12,6 +12,7 @@ use roost_proto::v1::client_frame::Frame;
 use roost_proto::v1::{Attach, ClientFrame, Code, Cursor, Epoch, Error, Hello, Welcome};
 use roost_state::shard;
 
+use super::order::ShardTime;
 use super::receive::SessionMode;
 use super::{FrameReadError, SessionSettings, WINDOW_BYTES_MAX, WINDOW_ENTRIES_MAX};
 use crate::accounts::{Accounts, Credential, Identity};
@@ -29,6 +30,7 @@ pub(super) struct Login {
     pub(super) identity: Identity,
     pub(super) welcome: Welcome,
     pub(super) mode: SessionMode,
+    pub(super) shard_time: ShardTime,
     pub(super) has_other_devices: bool,
     /// Whether the user's lookup budget may be exhausted.
     pub(super) is_lookup_budget_exhausted: bool,
@@ -78,6 +80,7 @@ async fn handle_hello(
         key: hello.key,
     };
     let (identity, authenticated) = accounts.log_in_for(connection, credential, true).await?;
+    let shard_time = ShardTime::new(authenticated.shard_time_ms);
     let epoch = authenticated.epoch.unwrap_or_default();
     let committed_cursor = authenticated.cursor.unwrap_or_default();
     let attach = hello.attach.as_ref();
@@ -136,6 +139,7 @@ async fn handle_hello(
         identity,
         welcome,
         mode,
+        shard_time,
         has_other_devices: authenticated.has_other_devices,
         is_lookup_budget_exhausted,
     })

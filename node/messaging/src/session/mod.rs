@@ -15,6 +15,7 @@ mod delivery_budget;
 mod ephemeral;
 mod event_loop;
 mod handshake;
+mod order;
 mod outgoing;
 mod rebalance;
 mod receive;
@@ -139,6 +140,7 @@ struct SessionContext {
     has_other_devices: AtomicBool,
     /// See `Welcome.owner_since_ms`.
     owner_since_ms: u64,
+    shard_time: order::ShardTime,
     /// Whether the user's lookup budget may be exhausted. Updated each time the session attaches.
     is_lookup_budget_exhausted: AtomicBool,
     /// Tracks work that outlives the session.
@@ -425,6 +427,7 @@ impl Sessions {
             identity: login.identity,
             origin,
             owner_since_ms,
+            shard_time: login.shard_time,
             has_other_devices: AtomicBool::new(login.has_other_devices),
             is_lookup_budget_exhausted: AtomicBool::new(login.is_lookup_budget_exhausted),
             tasks: self.tasks.clone(),

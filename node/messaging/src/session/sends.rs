@@ -28,9 +28,8 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::Origin;
-use super::SessionContext;
 use super::send_budget::Charge;
+use super::{Origin, SessionContext, order};
 
 const ITEMS_PER_BATCH: usize = 128;
 /// Maximum length of `Send.excluded`.
@@ -382,6 +381,7 @@ impl Sends {
             Err(_) if !failpoints::is_enabled(Failpoint::ContentUnchecked) => Code::Invalid,
             Ok(_) | Err(_) => Code::Unspecified,
         };
+        let (after_order, original_order, restore_count) = self.order_bounds(&send);
         let (body, relates_to, excluded) = match rejection {
             Code::Unspecified => (send.body, send.relates_to, send.excluded),
             _ => Default::default(),
@@ -421,8 +421,29 @@ impl Sends {
                 status_of: send.status_of,
                 last_removal: send.last_removal,
                 excluded,
+                after_order,
+                original_order,
+                restore_count,
             },
         }
+    }
+
+    /// Returns a `SendItem`'s `after_order`, `original_order` and `restore_count`. A group's orders
+    /// are seqs rather than times, so only the group can limit them.
+    fn order_bounds(&self, send: &Send) -> (u64, u64, u32) {
+        if UserId::is_group(&send.to) {
+            let restore_count = match send.original_order {
+                0 => 0,
+                _ => order::later_restores(send, &self.context.router.placement().restores).count(),
+            };
+            return (0, send.original_order, restore_count as u32);
+        }
+        let original = match send.original_order {
+            0 => 0,
+            _ => order::original(send, &self.context.router.placement().restores),
+        };
+        let shard_time_ms = self.context.shard_time.now_ms();
+        (order::after(send, shard_time_ms), original, 0)
     }
 }
 

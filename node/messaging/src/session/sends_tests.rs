@@ -38,6 +38,7 @@ fn accepting_unless(
             return None;
         }
         let responses = send.items.iter().map(|item| SendResponse {
+            order: 0,
             is_blocked: false,
             id: item.id.clone(),
             to: send.to.clone(),

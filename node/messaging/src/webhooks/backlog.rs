@@ -168,6 +168,7 @@ impl Backlog {
         chat.failures = 0;
         if let Some((seq, message_ref)) = progress.last_message {
             let mark = ReadMark {
+                is_private: false,
                 from: name.clone(),
                 up_to: Some(Cursor {
                     seq,

@@ -206,8 +206,9 @@ impl Dispatcher {
             let session = LocalSession::for_replies(&self.sessions, service, chat).await;
             let mut session = session.map_err(to_anyhow)?;
             let mut wait_budget = GROUP_WAIT_MAX;
+            let after_order = batch.last_order();
             for reply in &replies {
-                let is_sent = send_reply(&mut session, reply, &mut wait_budget).await;
+                let is_sent = send_reply(&mut session, reply, after_order, &mut wait_budget).await;
                 failed_count += usize::from(!is_sent.map_err(to_anyhow)?);
             }
         }
@@ -336,13 +337,15 @@ async fn sleep_until_or_forever(deadline: Option<Instant>) {
 async fn send_reply(
     session: &mut LocalSession,
     reply: &Reply,
+    after_order: u64,
     wait_budget: &mut Duration,
 ) -> Result<bool, Error> {
+    let content = Content {
+        after_order,
+        ..Content::text(&reply.text)
+    };
     loop {
-        match session
-            .send(&reply.to, &reply.id, &Content::text(&reply.text))
-            .await
-        {
+        match session.send(&reply.to, &reply.id, &content).await {
             Ok(_) => return Ok(true),
             Err(error) if error.code() == Code::Overloaded && error.retry_after_ms > 0 => {
                 let wait = Duration::from_millis(error.retry_after_ms);

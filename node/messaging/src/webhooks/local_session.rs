@@ -40,6 +40,8 @@ pub struct Content {
     pub ttl_ms: u64,
     /// See [`Send::content_hash`]; 0 disables the check.
     pub hash: u64,
+    /// See [`Send::after_order`].
+    pub after_order: u64,
 }
 
 impl Content {
@@ -255,6 +257,7 @@ impl LocalSession {
             sent_at_ms: self.opened_ms,
             ttl_ms: content.ttl_ms,
             content_hash: content.hash,
+            after_order: content.after_order,
             ..Send::default()
         }
     }

@@ -156,6 +156,15 @@ impl Batch {
             .collect()
     }
 
+    /// Returns the highest order of the messages, which replies must follow.
+    pub(super) fn last_order(&self) -> u64 {
+        let orders = self.envelopes.iter().map(|it| match it.order {
+            0 => it.message_ref.unwrap_or_default().seq,
+            order => order,
+        });
+        orders.max().unwrap_or(0)
+    }
+
     /// Returns the events for the webhook.
     pub(super) fn events(&self) -> Vec<Event> {
         self.envelopes.iter().filter_map(Event::of).collect()

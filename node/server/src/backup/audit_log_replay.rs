@@ -346,6 +346,8 @@ pub(crate) fn run(
             }
             Action::RemoveDevice if !has_device => Verdict::NoDevice,
             _ if apply(command)? => verdict,
+            // A device that a registration has replaced can still be wiped.
+            Action::WipeDevice if !has_device => Verdict::NoDevice,
             _ => Verdict::Rejected,
         })
     };
@@ -414,7 +416,9 @@ fn parse(text: &str) -> Result<AuditRecord> {
             "`account` must be a phone number like +4915112345678 or the name of a service account"
         );
     }
-    if matches!(line.command, Action::RemoveDevice | Action::RevokeToken) {
+    if matches!(line.command, Action::RemoveDevice | Action::RevokeToken)
+        || line.command == Action::WipeDevice && line.device.is_none()
+    {
         validate_device_name(&line.name)?;
     }
     ensure!(
@@ -468,10 +472,13 @@ fn replay_command(
             Some(command) => command,
             None => return Some((None, Verdict::Rejected)),
         },
-        Action::RemoveDevice => {
-            let device = line.device.unwrap_or(0);
-            Command::RemoveDevice(RemoveDevice { device, user, name, by_device: 0 })
-        }
+        Action::RemoveDevice | Action::WipeDevice => Command::RemoveDevice(RemoveDevice {
+            user,
+            name,
+            device: line.device.unwrap_or(0),
+            wipe: line.command == Action::WipeDevice,
+            ..RemoveDevice::default()
+        }),
         Action::RemoveAllDevices => Command::RemoveAllDevices(RemoveAllDevices { user }),
         Action::RemoveAccount => Command::RemoveAccount(RemoveAccount {
             user,

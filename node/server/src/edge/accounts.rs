@@ -7,6 +7,7 @@ use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_messaging::accounts;
 use roost_messaging::accounts::{Credential, Identity};
+use roost_messaging::audit::Auditor;
 use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::accounts::accounts_server::Accounts;
 use roost_proto::accounts::{
@@ -20,8 +21,9 @@ use roost_proto::accounts::{
     RemoveDeviceResponse, RenameDeviceRequest, RenameDeviceResponse, ReportResponse,
     RequestPinRequest, RequestPinResponse, SetBlockedRequest, SetBlockedResponse,
     SetContactRequest, SetContactResponse, SetProfileResponse, SetPushTargetRequest,
-    SetPushTargetResponse, SetRegistrationLockRequest, SetRegistrationLockResponse,
-    SubscribeRequest, SubscribeResponse, TokenLoginRequest, TokenLoginResponse, VerifyPinRequest,
+    SetPushTargetResponse, SetRegistrationLockRequest, SetRegistrationLockResponse, SignOutRequest,
+    SignOutResponse, SubscribeRequest, SubscribeResponse, TokenLoginRequest, TokenLoginResponse,
+    UpdateProfileRequest, VerifyPinRequest,
 };
 use roost_proto::v1::{self, ChatStates, Code};
 use tonic::metadata::MetadataMap;
@@ -36,13 +38,14 @@ pub(crate) const ACCOUNT_BYTES_MAX: usize = 68 * 1024;
 /// The accounts service.
 pub struct AccountsService {
     services: Arc<ServiceHandle>,
+    auditor: Auditor,
 }
 
 impl AccountsService {
     /// Creates the service. It rejects requests until the node has joined its cluster.
     #[must_use]
-    pub fn new(services: Arc<ServiceHandle>) -> Self {
-        Self { services }
+    pub fn new(services: Arc<ServiceHandle>, auditor: Auditor) -> Self {
+        Self { services, auditor }
     }
 
     /// Records a valid request on the call's connection, and returns the connection and the
@@ -132,6 +135,15 @@ impl Accounts for AccountsService {
         to_response(accounts.token_login(request.into_inner()).await)
     }
 
+    async fn sign_out(
+        &self,
+        request: Request<SignOutRequest>,
+    ) -> Result<Response<SignOutResponse>, Status> {
+        let (connection, accounts) = self.begin_call(&request)?;
+        let result = accounts.sign_out(&connection, request.into_inner()).await;
+        to_response(result.map(|()| SignOutResponse {}))
+    }
+
     async fn create_link_code(
         &self,
         request: Request<CreateLinkCodeRequest>,
@@ -179,7 +191,9 @@ impl Accounts for AccountsService {
         request: Request<RemoveDeviceRequest>,
     ) -> Result<Response<RemoveDeviceResponse>, Status> {
         let (accounts, caller, request) = self.authenticate_for_management(request).await?;
-        let result = accounts.remove_device(&caller, request).await;
+        let result = accounts
+            .remove_device(&self.auditor, &caller, request)
+            .await;
         to_response(result.map(|()| RemoveDeviceResponse {}))
     }
 
@@ -282,6 +296,15 @@ impl Accounts for AccountsService {
     ) -> Result<Response<SetProfileResponse>, Status> {
         let (accounts, caller, profile) = self.authenticate(request).await?;
         let result = accounts.set_profile(&caller, profile).await;
+        to_response(result.map(|()| SetProfileResponse {}))
+    }
+
+    async fn update_profile(
+        &self,
+        request: Request<UpdateProfileRequest>,
+    ) -> Result<Response<SetProfileResponse>, Status> {
+        let (accounts, caller, update) = self.authenticate(request).await?;
+        let result = accounts.update_profile(&caller, update).await;
         to_response(result.map(|()| SetProfileResponse {}))
     }
 

@@ -66,7 +66,7 @@ impl IntoResponse for HttpError {
         let status = match error.code() {
             Code::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
             Code::Internal => StatusCode::INTERNAL_SERVER_ERROR,
-            Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Code::Unauthenticated | Code::DeviceWiped => StatusCode::UNAUTHORIZED,
             Code::Forbidden | Code::Suspended => StatusCode::FORBIDDEN,
             Code::NotFound => StatusCode::NOT_FOUND,
             Code::AlreadyExists => StatusCode::CONFLICT,

@@ -22,7 +22,9 @@ fn to_status(error: &v1::Error) -> tonic::Status {
         Code::AlreadyExists => tonic::Code::AlreadyExists,
         Code::TooManyDevices | Code::TooManyRequests => tonic::Code::ResourceExhausted,
         Code::Invalid => tonic::Code::InvalidArgument,
-        Code::Unauthenticated | Code::RegisteredElsewhere => tonic::Code::Unauthenticated,
+        Code::Unauthenticated | Code::RegisteredElsewhere | Code::DeviceWiped => {
+            tonic::Code::Unauthenticated
+        }
         Code::WrongPin | Code::Locked | Code::Suspended | Code::Forbidden => {
             tonic::Code::PermissionDenied
         }

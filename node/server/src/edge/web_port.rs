@@ -208,7 +208,7 @@ where
 fn routes(auditor: Auditor, web: WebState) -> Router {
     let services = Arc::clone(&web.services);
     let base_path = services.context.config.web.base_path();
-    let service = AccountsService::new(Arc::clone(&services));
+    let service = AccountsService::new(Arc::clone(&services), auditor.clone());
     let service = AccountsServer::new(service).max_decoding_message_size(ACCOUNT_BYTES_MAX);
     // Endpoints that the web app calls, including from pages served by other nodes.
     let api_routes = Router::new()

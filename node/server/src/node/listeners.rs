@@ -176,7 +176,7 @@ impl Listeners {
         let admin = AdminService::new(Arc::clone(&service_handle), auditor.clone());
         let admin = AdminServer::new(admin).max_decoding_message_size(REQUEST_BYTES_MAX);
         let admin_routes = admin_routes(admin.clone(), health_service.clone());
-        let routes = client_routes(&service_handle, health_service);
+        let routes = client_routes(&service_handle, auditor.clone(), health_service);
         let http2 = |routes, tls| {
             client_port::server(routes, &context.config.session, tls, shutdown.clone())
         };
@@ -248,8 +248,12 @@ impl Listeners {
     }
 }
 
-fn client_routes(services: &Arc<ServiceHandle>, health: HealthServer<impl Health>) -> Routes {
-    let accounts = AccountsServer::new(AccountsService::new(Arc::clone(services)))
+fn client_routes(
+    services: &Arc<ServiceHandle>,
+    auditor: Auditor,
+    health: HealthServer<impl Health>,
+) -> Routes {
+    let accounts = AccountsServer::new(AccountsService::new(Arc::clone(services), auditor))
         .max_decoding_message_size(ACCOUNT_BYTES_MAX);
     let names = [
         messaging_server::SERVICE_NAME,

@@ -128,6 +128,8 @@ impl Generator<'_> {
             let mut users = vec![to[0].user.clone()];
             let removed = self.rarely().then(|| std::mem::take(&mut users));
             let change = GroupNotice {
+                has_new_name: self.rarely(),
+                has_new_posting_rule: self.rarely(),
                 mute_ends_ms: None,
                 group,
                 name: self.name(),
@@ -181,6 +183,7 @@ impl Generator<'_> {
 
     pub(super) fn envelope(&mut self, from: &str, to: &str, group: &str) -> Envelope {
         Envelope {
+            order: self.rarely_with(|it| it.number_below(9)),
             id: self.name(),
             from: from.to_owned(),
             device: self.device(),

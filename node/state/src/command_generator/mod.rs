@@ -511,6 +511,7 @@ impl Generator<'_> {
             Kind::SetPushTarget(_) => Kind::SetPushTarget(self.set_push()),
             Kind::WakeDevices(_) => Kind::WakeDevices(WakeDevices {
                 devices: vec![self.device_name(), self.device_name()],
+                attached_users: self.rarely_with(Self::accounts),
             }),
             Kind::ChangeMedia(_) => Kind::ChangeMedia(self.change_media()),
             Kind::AddAppUser(_) => Kind::AddAppUser(self.add_app_user()),

@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::ShardId;
-use roost_proto::accounts::{GroupAvatar, Profile};
+use roost_proto::accounts::{Avatar, UpdateProfileRequest};
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::*;
 use roost_proto::v1::{ChatState, Code, Flag, GroupMember, Reference, Report};
 
 use super::{DAY_MS, Generator, HOUR_MS, MEDIA_STEPS, PHONE};
+use crate::time::first_ref;
 
 impl Generator<'_> {
     pub(super) fn send(&mut self) -> Send {
@@ -56,6 +57,10 @@ impl Generator<'_> {
             status_of: self.rarely_with(Self::cursor),
             last_removal: self.rarely().then(|| self.cursor()).flatten().map(Box::new),
             excluded: self.rarely_with(Self::accounts),
+            after_order: self.rarely_with(|it| first_ref(now + it.number_below(1_000))),
+            original_order: self
+                .rarely_with(|it| first_ref(now.saturating_sub(it.number_below(1_000)))),
+            restore_count: 1,
         }
     }
 
@@ -93,7 +98,12 @@ impl Generator<'_> {
         MarkRead {
             user,
             device,
-            from: self.user_or_group(),
+            from: if self.rarely() {
+                String::new()
+            } else {
+                self.user_or_group()
+            },
+            is_private: self.rarely(),
             up_to,
             message_ref: self.cursor(),
             has_other_devices: self.flag(),
@@ -133,6 +143,8 @@ impl Generator<'_> {
             user: self.account(),
             name: self.name(),
             by_device: self.by_device(),
+            wipe: self.flag(),
+            key_hash: self.rarely_with(|it| vec![it.choose(&[7, 8]); 32].into()),
         }
     }
 
@@ -283,13 +295,14 @@ impl Generator<'_> {
         SetProfile {
             user: self.account(),
             by_device: self.by_device(),
-            profile: self.flag().then(|| Profile {
-                name: self.name(),
-                avatar: self.body(),
-                avatar_type: self.name(),
-                contacts_only: self.flag(),
-                last_seen_ms: 0,
-                is_unlisted: self.flag(),
+            update: self.flag().then(|| UpdateProfileRequest {
+                name: self.flag().then(|| self.name()),
+                avatar: self.flag().then(|| Avatar {
+                    avatar: self.body(),
+                    avatar_type: self.name(),
+                }),
+                contacts_only: self.flag().then(|| self.flag()),
+                is_unlisted: self.flag().then(|| self.flag()),
             }),
         }
     }
@@ -384,7 +397,7 @@ impl Generator<'_> {
                 }]
             }),
             only_admins_post: self.rarely().then(|| self.flag()),
-            avatar: self.rarely().then(|| GroupAvatar {
+            avatar: self.rarely().then(|| Avatar {
                 avatar: self.body(),
                 avatar_type: self.name(),
             }),

@@ -195,7 +195,7 @@ rows! {
         export: Json(|_, (_, user), ()| object("blocked_user", json!({ "user": user }))),
         new_owner: Delete,
     }
-    /// One of the 32 devices that an account has most recently replaced.
+    /// A device that was replaced by a registration, or wiped. A bounded number are kept.
     FormerDevice = 21, (user: UserRef<'a>, device: u32) => stored::FormerDevice {
         caching: Uncached, owner: InKey, split: WithOwner, erasure: Delete, purge: Lazily,
         restore: Unchanged,
@@ -306,7 +306,7 @@ rows! {
     }
     /// An entry in an access list: a peer's incarnation, the end of a mute, the time at which a
     /// member left, or 0. A peer is also removed when that peer is erased.
-    Access = 39, (owner: UserRef<'a>, list: AccessList, user: UserRef<'a>) => Number {
+    Access = 39, (owner: UserRef<'a>, list: AccessList, user: UserRef<'a>) => stored::AccessRow {
         caching: Uncached, owner: InKey, split: WithOwner, erasure: Delete, purge: Promptly,
         restore: Unchanged,
         export: Json(|_, (_, _, user), _| object("peer", json!({ "user": user }))),

@@ -106,6 +106,8 @@ pub(super) fn profile(_: &User, _: String, profile: Profile) -> Objects {
         avatar_type,
         contacts_only,
         is_unlisted,
+        // Derived from the avatar.
+        avatar_id: _,
         // Stored in the settings.
         last_seen_ms: _,
     } = profile;

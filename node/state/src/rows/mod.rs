@@ -23,6 +23,7 @@ pub(crate) use export::restriction as export_restriction;
 pub use purge::{
     is_user_key, is_write_once, purged_row, purged_with_erasure, section_of, series_of,
 };
+pub(crate) use restore::is_restore_gap;
 pub use restore::{LEAP_DISTANCE_MIN, Leap, SKIPPED_MAX};
 pub use rules::*;
 pub use table::{Half, Table};

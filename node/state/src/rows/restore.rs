@@ -78,6 +78,11 @@ impl Leap {
     }
 }
 
+/// Whether a range of lost seqs was skipped by a restore, rather than by a recovery.
+pub(crate) fn is_restore_gap(lost: &Range) -> bool {
+    lost.last - lost.first >= RESTORE_DISTANCE_MIN - 1
+}
+
 /// Advances the shard's counters. Accounts and groups that are created later start higher. The refs
 /// of direct messages follow the time, so those from the state's time on count as lost.
 pub(super) fn shard(applied: &mut AppliedState, leap: Leap, _: &AppliedState) {

@@ -35,7 +35,7 @@ pub use accounts::settings::LINK_TTL_MS;
 pub use accounts::sms_budget::sms_count;
 pub use commands::state_machine::{BatchOutcome, Machine, UserShard};
 pub use delivery::media::ANY_READER;
-pub use delivery::push_eligibility::required_push;
+pub use delivery::push_eligibility::needs_push;
 pub use delivery::push_jobs::TOKEN_BYTES_MAX;
 pub use delivery::webhooks::message_id;
 pub(crate) use engine::context::level_after;
@@ -50,4 +50,4 @@ pub use queue::seq_gaps::is_foreign;
 pub use split::copy::SplitCopy;
 
 pub use crate::rows::{LEAP_DISTANCE_MIN, Leap, RowCache, SKIPPED_MAX, Txn};
-pub use crate::time::{BATCH_INTERVAL_MAX_MS, client_time_lag_ms};
+pub use crate::time::{BATCH_INTERVAL_MAX_MS, CLOCK_AHEAD_MAX_MS, client_time_lag_ms, first_ref};

@@ -488,6 +488,7 @@ pub fn read_in_group(user: &str, seq: u64, group_seq: u64) -> command::Command {
         up_to: cursor_at(seq),
         message_ref: cursor_at(group_seq),
         has_other_devices: true,
+        is_private: false,
     })
 }
 

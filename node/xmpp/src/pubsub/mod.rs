@@ -12,7 +12,7 @@ pub(super) use events::{
 use roost_base::ids::UserId;
 use roost_messaging::accounts::pubsub::Item;
 use roost_messaging::accounts::{Accounts, Identity};
-use roost_proto::accounts::{ChangeGroupRequest, Profile};
+use roost_proto::accounts::{ChangeGroupRequest, UpdateProfileRequest};
 use roost_proto::peer::{PublishedItem, ReadPublishedItems};
 use roost_proto::storage::{Access, TopicOptions};
 use roost_state::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
@@ -298,12 +298,12 @@ async fn set_options(
     let existing = load_options(accounts, caller, &topic).await?;
     let requested_options = parse_options(form, existing.ok_or_else(|| topic_not_found(&topic))?)?;
     if profile::is_profile_topic(&topic) {
-        let profile = Profile {
-            contacts_only: requested_options.access() != Access::Public,
-            ..profile::load_own_profile(accounts, caller).await?
+        let update = UpdateProfileRequest {
+            contacts_only: Some(requested_options.access() != Access::Public),
+            ..UpdateProfileRequest::default()
         };
         return accounts
-            .set_profile(caller, profile)
+            .update_profile(caller, update)
             .await
             .map_err(to_failure);
     }
@@ -436,10 +436,8 @@ async fn load_options(
             .await
             .map_err(to_failure);
     }
-    let access = if profile::load_own_profile(accounts, caller)
-        .await?
-        .contacts_only
-    {
+    let profile = accounts.get_profile(caller, caller.user.as_str()).await;
+    let access = if profile.map_err(to_failure)?.contacts_only {
         Access::Contacts
     } else {
         Access::Public

@@ -3,11 +3,10 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use roost_base::ids::UserId;
 use roost_messaging::accounts::pubsub::PROFILE_TOPIC;
 use roost_messaging::accounts::{Accounts, Identity};
-use roost_proto::accounts::Profile;
+use roost_proto::accounts::{Avatar, UpdateProfileRequest};
 use roost_proto::peer::{ProfileSummary, PublishedItem, ReadPublishedItems};
 use roost_proto::storage::{Access, TopicOptions};
 
@@ -27,14 +26,6 @@ pub(super) fn is_profile_topic(topic: &str) -> bool {
     [NICK, AVATAR_DATA, AVATAR_METADATA].contains(&topic)
 }
 
-pub(super) async fn load_own_profile(
-    accounts: &Accounts,
-    caller: &Identity,
-) -> Result<Profile, Failure> {
-    let profile = accounts.get_profile(caller, caller.user.as_str()).await;
-    profile.map_err(to_failure)
-}
-
 /// Stores a nickname, an avatar or avatar metadata in the user's profile. `options` control its
 /// visibility.
 pub(super) async fn publish(
@@ -44,44 +35,39 @@ pub(super) async fn publish(
     id: &str,
     options: Option<TopicOptions>,
 ) -> Result<(), Failure> {
-    let mut profile = load_own_profile(accounts, caller).await?;
-    if let Some(options) = options {
-        profile.contacts_only = options.access() != Access::Public;
-    }
-    match payload.namespace() {
-        NICK => profile.name = payload.text(),
-        AVATAR_DATA => {
+    let mut update = UpdateProfileRequest {
+        contacts_only: options.map(|options| options.access() != Access::Public),
+        ..UpdateProfileRequest::default()
+    };
+    match (payload.namespace(), payload.child(AVATAR_METADATA, "info")) {
+        (NICK, _) => update.name = Some(payload.text()),
+        (AVATAR_DATA, _) => {
             let text: String = payload.text().split_whitespace().collect();
             let to_error = |_| ("bad-request", "the avatar is not valid base64".to_owned());
-            profile.avatar = STANDARD.decode(text).map_err(to_error)?.into();
             // Contacts are notified of the avatar once the client publishes its metadata.
-            profile.avatar_type = String::new();
-            let result = accounts.store_profile(caller, profile).await;
+            update.avatar = Some(Avatar {
+                avatar: STANDARD.decode(text).map_err(to_error)?.into(),
+                avatar_type: String::new(),
+            });
+            let result = accounts.store_profile(caller, update).await;
             return result.map_err(to_failure);
         }
-        _ => match payload.child(AVATAR_METADATA, "info") {
-            Some(info) => {
-                let summary = load_summary(accounts, caller, &caller.user).await?;
-                if summary.avatar_id != id {
-                    let reason = "the avatar data must be published before its metadata";
-                    return Err(("item-not-found", reason.to_owned()));
-                }
-                let kind = info.attribute("type").unwrap_or("image/png");
-                profile.avatar_type = kind.to_owned();
+        (_, Some(info)) => {
+            let profile = accounts.get_profile(caller, caller.user.as_str()).await;
+            let profile = profile.map_err(to_failure)?;
+            if profile.avatar_id != id {
+                let reason = "the avatar data must be published before its metadata";
+                return Err(("item-not-found", reason.to_owned()));
             }
-            None => {
-                profile = Profile {
-                    avatar: Bytes::new(),
-                    avatar_type: String::new(),
-                    ..profile
-                }
-            }
-        },
+            update.avatar = Some(Avatar {
+                avatar: profile.avatar,
+                avatar_type: info.attribute("type").unwrap_or("image/png").to_owned(),
+            });
+        }
+        (_, None) => update.avatar = Some(Avatar::default()),
     }
-    accounts
-        .set_profile(caller, profile)
-        .await
-        .map_err(to_failure)
+    let result = accounts.update_profile(caller, update).await;
+    result.map_err(to_failure)
 }
 
 /// Removes the nickname or the avatar.
@@ -90,15 +76,13 @@ pub(super) async fn retract(
     caller: &Identity,
     topic: &str,
 ) -> Result<(), Failure> {
-    let mut profile = load_own_profile(accounts, caller).await?;
-    match topic {
-        NICK => profile.name.clear(),
-        _ => (profile.avatar, profile.avatar_type) = Default::default(),
-    }
-    accounts
-        .set_profile(caller, profile)
-        .await
-        .map_err(to_failure)
+    let update = UpdateProfileRequest {
+        name: (topic == NICK).then(String::new),
+        avatar: (topic != NICK).then(Avatar::default),
+        ..UpdateProfileRequest::default()
+    };
+    let result = accounts.update_profile(caller, update).await;
+    result.map_err(to_failure)
 }
 
 /// Returns the topic's item if the caller may see it. `ids` are the requested item ids; an empty

@@ -18,7 +18,7 @@ use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use roost_client::Credentials;
-use roost_proto::accounts::{GetProfilesRequest, ListDevicesRequest, Profile};
+use roost_proto::accounts::{ListDevicesRequest, Profile};
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::{self, Ping};
 use roost_test_harness::test_cluster::{Setup, TestCluster};
@@ -40,11 +40,6 @@ use crate::invalid_connections::PREFACE;
 const UNAUTHENTICATED_KIB_MAX: u64 = 2 << 10;
 const USER_KIB_MAX: u64 = 12 << 10;
 
-/// Limit per connection while a user has the maximum number of large responses in progress.
-const LARGE_READS_KIB_MAX: u64 = 32 << 10;
-
-const LARGE_READS_CASE: &str = "unread avatar lists";
-
 /// The smallest `session.in_flight_bytes_max`, in KiB.
 const IN_FLIGHT_KIB_MAX: u64 = 8 << 10;
 
@@ -61,9 +56,6 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Number of streams that a hostile connection tries to open.
 const STREAMS: usize = 3_000;
-
-/// Number of users with a maximum-size avatar, enough to produce the largest response.
-const AVATARS: usize = 32;
 
 /// Keeps a connection open until dropped.
 type ConnectionGuard = Box<dyn Any>;
@@ -490,10 +482,6 @@ impl StreamAttack {
         let profile = vec!["/roost.accounts.v1.Accounts/GetProfile".to_owned()];
         let own_avatar = Self::Unread(profile, user.to_owned().encode_to_vec());
         attacks.push(("unread avatars".to_owned(), own_avatar));
-        let profiles = vec!["/roost.accounts.v1.Accounts/GetProfiles".to_owned()];
-        let users = (0..AVATARS).map(super::phone).collect();
-        let avatar_list = Self::Unread(profiles, GetProfilesRequest { users }.encode_to_vec());
-        attacks.push((LARGE_READS_CASE.to_owned(), avatar_list));
         let floods = Transport::Grpc.floods().into_iter();
         attacks.extend(floods.map(|(name, _, frame)| (name.to_owned(), Self::Session(frame))));
         attacks
@@ -551,14 +539,10 @@ impl StreamAttack {
 async fn incomplete_and_unread_calls_use_bounded_memory_for_every_method() -> Result<()> {
     let mut violations = Vec::new();
     for (name, attack) in StreamAttack::all(&super::phone(0)) {
-        let user_kib_max = match name.as_str() {
-            LARGE_READS_CASE => LARGE_READS_KIB_MAX,
-            _ => USER_KIB_MAX,
-        };
-        for (is_authenticated, kib_max) in [(false, UNAUTHENTICATED_KIB_MAX), (true, user_kib_max)]
+        for (is_authenticated, kib_max) in [(false, UNAUTHENTICATED_KIB_MAX), (true, USER_KIB_MAX)]
         {
             let mut probe = MemoryProbe::start().await?;
-            let devices = add_users(&probe.cluster, 0..AVATARS).await?;
+            let devices = add_users(&probe.cluster, 0..CONNECTIONS).await?;
             let profile = Profile {
                 avatar: vec![7; 64 << 10].into(),
                 ..Profile::default()
@@ -568,7 +552,7 @@ async fn incomplete_and_unread_calls_use_bounded_memory_for_every_method() -> Re
                 grpc.call_ok(device, "SetProfile", &profile).await?;
             }
             probe.reset()?;
-            let runs = devices.iter().take(CONNECTIONS);
+            let runs = devices.iter();
             let runs =
                 runs.map(|device| attack.run(&probe.cluster, is_authenticated.then_some(device)));
             let connections = try_join_all(runs).await?;

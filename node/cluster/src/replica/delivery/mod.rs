@@ -36,6 +36,7 @@ const USERS_PER_TURN_MAX: usize = 64;
 pub(super) fn device_rejection(reason: Code) -> v1::Error {
     let message = match reason {
         Code::RegisteredElsewhere => "the phone number was registered on another device",
+        Code::DeviceWiped => "the device was removed, and must delete its chats",
         Code::Suspended => "the account is suspended",
         _ => "the device was removed",
     };

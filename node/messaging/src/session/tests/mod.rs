@@ -26,6 +26,7 @@ pub(super) fn context(
     Arc::new(SessionContext {
         origin: super::Origin::Client,
         owner_since_ms: 0,
+        shard_time: order::ShardTime::new(0),
         router,
         settings: Arc::new(settings),
         limiter,

@@ -166,10 +166,9 @@ impl Admin for AdminService {
         let devices = account.map_err(|error| to_status(&error))?.devices;
         let existed = devices.iter().any(|device| device.name == request.name);
         let command = storage::RemoveDevice {
-            device: 0,
             user: request.user,
             name: request.name.clone(),
-            by_device: 0,
+            ..storage::RemoveDevice::default()
         };
         self.change_account(
             Action::RemoveDevice,

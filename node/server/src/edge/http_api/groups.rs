@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 use axum::response::NoContent;
 use roost_base::app_id_mapping::{self, address};
 use roost_messaging::accounts::{Accounts, AppGroup, AppUser};
-use roost_proto::accounts::GroupAvatar;
+use roost_proto::accounts::Avatar;
 use roost_proto::peer::AccessListEntry;
 use roost_proto::storage::moderation::Action;
 use roost_proto::storage::{AccessList, GroupEdit, Restriction};
@@ -120,7 +120,7 @@ impl GroupChange {
                 .collect::<Result<_, _>>()?,
             roles: roles.collect::<Result<_, _>>()?,
             only_admins_post: self.read_only,
-            avatar: self.removes_avatar.then(GroupAvatar::default),
+            avatar: self.removes_avatar.then(Avatar::default),
         })
     }
 }

@@ -412,6 +412,7 @@ impl Receiver<'_> {
             cursor: *position,
         });
         conn.send_frame(client_frame::Frame::Read(ReadMark {
+            is_private: false,
             from: from.clone(),
             up_to: Some(cursor),
             message_ref: Some(*message_ref),

@@ -293,6 +293,8 @@ impl<'a> Sender<'a> {
         };
         let device = &self.account.device;
         Send {
+            after_order: 0,
+            original_order: 0,
             content_hash: 0,
             file_id: String::new(),
             id: format!(

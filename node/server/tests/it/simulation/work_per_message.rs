@@ -263,6 +263,7 @@ impl Clients<'_> {
             self.received.update(|count| count + 1);
             if self.load.has_read_marks && account.device.device == 1 {
                 conn.send_frame(ToServer::Read(ReadMark {
+                    is_private: false,
                     from: envelope.from,
                     up_to: cursor,
                     message_ref: envelope.message_ref,

@@ -5,10 +5,11 @@
 //! one device, no matter how many nodes it is presented to.
 
 use roost_base::ids::UserRef;
+use roost_proto::accounts::Avatar;
 use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken};
 use roost_proto::v1::{Code, Error as Rejection};
 
-use super::{devices, lifecycle, token_revocation};
+use super::{devices, lifecycle, profiles, token_revocation};
 use crate::rows;
 use crate::shard::engine::context::Context;
 use crate::shard::engine::rejection::{Handled, done, reject, rejection, retry_later};
@@ -46,7 +47,7 @@ pub(crate) fn add(ctx: &mut Context<'_>, add: &AddAppUser) -> Handled {
         profile.name.clone_from(&add.name);
     }
     if add.removes_avatar {
-        (profile.avatar, profile.avatar_type) = Default::default();
+        profiles::set_avatar(&mut profile, Avatar::default());
     }
     Ok(outcome)
 }

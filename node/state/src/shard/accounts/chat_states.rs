@@ -36,9 +36,6 @@ pub(crate) fn merge(ctx: &mut Context<'_>, merge: &MergeChatStates) -> Handled {
             outcome = reject(Code::QueueFull, "too many chats");
         } else if state.merge(update) {
             account.chat_states += u32::from(!state.existed());
-            if state.is_muted() {
-                push_eligibility::withdraw_alert(ctx, &mut user, chat, u64::MAX);
-            }
             changed.push(ChatState {
                 chat: update.chat.clone(),
                 ..state.clone()
@@ -47,7 +44,9 @@ pub(crate) fn merge(ctx: &mut Context<'_>, merge: &MergeChatStates) -> Handled {
     }
     // A device that is added later fetches the states.
     if !changed.is_empty() && user.devices.len() > 1 {
-        let notice = notice::Notice::ChatsChanged(ChatStates { chats: changed });
+        let notice = notice::Notice::ChatsChanged(ChatStates {
+            chats: changed.clone(),
+        });
         let envelope = Envelope {
             from: merge.user.clone(),
             device: merge.by_device,
@@ -55,6 +54,22 @@ pub(crate) fn merge(ctx: &mut Context<'_>, merge: &MergeChatStates) -> Handled {
             ..notices::envelope(ctx, notice)
         };
         sent_copies::append(ctx, &mut user, envelope, notices::TTL_MS)?;
+    }
+    for state in &changed {
+        let cleared = state
+            .cleared_entries
+            .filter(|it| it.incarnation == user.incarnation);
+        let seq = match state.is_muted() {
+            true => u64::MAX,
+            false => cleared.unwrap_or_default().seq,
+        };
+        push_eligibility::settle(
+            ctx,
+            &mut user,
+            merge.by_device,
+            UserRef::new(&state.chat),
+            seq,
+        );
     }
     outcome
 }

@@ -1,4 +1,4 @@
-//! Contact lists (RFC 6121) and user profiles.
+//! Contact lists (RFC 6121).
 //!
 //! Two users who are contacts each have an entry for the other, often in different shards. When a
 //! user requests, approves or cancels a presence subscription, the action updates their own entry,
@@ -7,9 +7,7 @@
 use std::mem::take;
 
 use roost_base::ids::UserRef;
-use roost_proto::storage::{
-    AccountSettings, SetContact, SetProfile, Subscribe, SubscriptionChange,
-};
+use roost_proto::storage::{AccountSettings, SetContact, Subscribe, SubscriptionChange};
 use roost_proto::v1::{Code, Contact, ContactNotice, Subscription, notice};
 
 use crate::rows::{self, View as _};
@@ -144,13 +142,6 @@ pub(crate) fn reconcile(
         action: Subscription::Subscribe.into(),
     };
     handle_subscription(ctx, user, &request)
-}
-
-/// Sets the user's profile.
-pub(crate) fn set_profile(ctx: &mut Context<'_>, set: &SetProfile) -> Handled {
-    let user = ctx.authorize_device(UserRef::new(&set.user), set.by_device)?;
-    *ctx.txn.modify_or_default(rows::Profile, user.id)? = set.profile.clone().unwrap_or_default();
-    Ok(done())
 }
 
 /// Applies a device's change to its user's entry for `peer`, and sends the actions that `edit`

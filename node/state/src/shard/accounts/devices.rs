@@ -7,6 +7,7 @@
 //! While a user has multiple devices, a job removes devices that have been offline for a long time.
 //! Without it, entries would be retained for those devices until the entries expire.
 
+use roost_base::auth::Hash;
 use roost_base::ids::UserRef;
 use roost_proto::storage::{
     AddDevice, Device, DeviceOutcome, Outcome, Register, RemoveDevice, RenameDevice, TouchDevice,
@@ -14,7 +15,7 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::Code;
 
-use super::{lifecycle, pubsub, settings, token_revocation};
+use super::{former_devices, lifecycle, pubsub, settings, token_revocation};
 use crate::shard::delivery::notices::{self, DeviceChange};
 use crate::shard::delivery::{push_eligibility, push_jobs};
 use crate::shard::engine::context::{Account, Context};
@@ -85,6 +86,7 @@ pub(crate) fn add_to_account(
             user,
             |it| Some(recency(it)) == oldest,
             Some(DeviceChange::WasIdle),
+            Code::Unauthenticated,
         )?;
     }
     let mut device = new_device(ctx, user, &add.name, &add.key_hash);
@@ -128,7 +130,6 @@ pub(crate) fn replace_all(
     for device in &old_devices {
         forget(ctx, user.id, device, Code::RegisteredElsewhere)?;
     }
-    settings::record_former_devices(ctx, user.id, &old_devices)?;
     settings::revoke_link_code(ctx, user.id)?;
     let mut device = new_device(ctx, user, &register.name, &register.key_hash);
     device.server_key.clone_from(&register.server_key);
@@ -164,17 +165,70 @@ pub(crate) fn remove(ctx: &mut Context<'_>, remove: &RemoveDevice) -> Handled {
         0 => device.name == remove.name,
         number => device.device == number,
     };
+    if !remove.key_hash.is_empty() {
+        return sign_out(ctx, remove);
+    }
     // Check this before `by_device`, because a device that has removed itself may retry the
     // command.
-    if ctx
-        .user(user_id)?
-        .is_some_and(|user| !user.devices.iter().any(is_target))
-    {
-        return Ok(done());
+    let user = ctx.user(user_id)?;
+    let absent = user.filter(|user| !user.devices.iter().any(is_target));
+    match absent.map(|user| user.owner.since_device) {
+        Some(since_device) if remove.wipe => return wipe_removed(ctx, remove, since_device),
+        Some(_) => return Ok(done()),
+        None => {}
     }
     let mut user = ctx.authorize_management(user_id, remove.by_device)?;
     let change = (remove.by_device != 0).then_some(DeviceChange::Removed);
-    remove_where(ctx, &mut user, is_target, change)?;
+    let reason = match remove.wipe {
+        true => Code::DeviceWiped,
+        false => Code::Unauthenticated,
+    };
+    remove_where(ctx, &mut user, is_target, change, reason)?;
+    Ok(done())
+}
+
+/// Wipes a device that is already removed. That needs its key hash, which is kept only if a
+/// registration has replaced it. Devices below `since_device` have an earlier owner's chats.
+fn wipe_removed(ctx: &mut Context<'_>, remove: &RemoveDevice, since_device: u32) -> Handled {
+    let user_id = UserRef::new(&remove.user);
+    let name_hash = former_devices::name_hash(ctx, &remove.name);
+    let mut records = former_devices::load(ctx, user_id)?.into_iter();
+    let record = records.find(|(device, row)| match remove.device {
+        _ if *device < since_device => false,
+        0 => row.name_hash == name_hash,
+        number => *device == number,
+    });
+    if record
+        .as_ref()
+        .is_some_and(|(_, row)| row.reason() == Code::DeviceWiped)
+    {
+        return Ok(done());
+    }
+    ctx.authorize_management(user_id, remove.by_device)?;
+    let Some((device, mut row)) = record else {
+        return reject(
+            Code::NotFound,
+            "no such device; one that is already removed cannot be wiped",
+        );
+    };
+    row.set_reason(Code::DeviceWiped);
+    former_devices::insert(ctx, user_id, [(device, row)])?;
+    Ok(done())
+}
+
+/// Removes the requesting device if it has the given key hash. Anyone can cause this command, so
+/// its outcome is always the same.
+fn sign_out(ctx: &mut Context<'_>, remove: &RemoveDevice) -> Handled {
+    let hash = Hash::from_stored(&remove.key_hash);
+    let is_target = |it: &Device| {
+        let has_key = hash.is_some() && Hash::from_stored(&it.key_hash) == hash;
+        it.device == remove.by_device && has_key && !it.has_password
+    };
+    let user = ctx.account(UserRef::new(&remove.user))?;
+    if let Some(mut user) = user.filter(|user| user.devices.iter().any(is_target)) {
+        let change = Some(DeviceChange::Removed);
+        remove_where(ctx, &mut user, is_target, change, Code::Unauthenticated)?;
+    }
     Ok(done())
 }
 
@@ -183,7 +237,7 @@ pub(crate) fn remove_all(ctx: &mut Context<'_>, user_id: UserRef<'_>) -> Handled
     let Some(mut user) = ctx.account(user_id)? else {
         return token_revocation::revoke_after_erasure(ctx, user_id);
     };
-    remove_where(ctx, &mut user, |_| true, None)?;
+    remove_where(ctx, &mut user, |_| true, None, Code::Unauthenticated)?;
     token_revocation::revoke_all(ctx, user_id, &mut *ctx.settings(user_id)?);
     Ok(done())
 }
@@ -258,6 +312,7 @@ pub(crate) fn remove_idle(ctx: &mut Context<'_>, user_id: UserRef<'_>) -> Result
         &mut user,
         |it| idle.contains(&it.device),
         Some(DeviceChange::WasIdle),
+        Code::Unauthenticated,
     )
 }
 
@@ -265,17 +320,19 @@ fn recency(device: &Device) -> (u32, u32) {
     (device.last_seen_day, device.device)
 }
 
-/// Removes some devices. If `change` is set, notifies the remaining ones.
+/// Removes some devices. If `change` is set, notifies the remaining ones. `reason` is the code
+/// that the removed devices get.
 fn remove_where(
     ctx: &mut Context<'_>,
     user: &mut Account<'_>,
     is_removed: impl Fn(&Device) -> bool,
     change: Option<DeviceChange>,
+    reason: Code,
 ) -> Result<(), Error> {
     let old_count = user.devices.len();
     let removed: Vec<Device> = user.devices.extract_if(.., |it| is_removed(it)).collect();
     for device in &removed {
-        forget(ctx, user.id, device, Code::Unauthenticated)?;
+        forget(ctx, user.id, device, reason)?;
         if let Some(change) = change {
             notices::notify_device_change(ctx, user, device, change)?;
         }
@@ -293,7 +350,8 @@ fn remove_where(
     Ok(())
 }
 
-/// Closes a removed device's sessions, and deletes what is stored for it.
+/// Closes a removed device's sessions, and deletes what is stored for it, except for a special
+/// `reason` that it must still be told.
 fn forget(
     ctx: &mut Context<'_>,
     user_id: UserRef<'_>,
@@ -302,7 +360,17 @@ fn forget(
 ) -> Result<(), Error> {
     ctx.close_sessions(user_id, device.device, reason);
     pubsub::remove_device(ctx, user_id, device.device)?;
-    push_jobs::remove_device(ctx, user_id, device)
+    let target = push_jobs::remove_device(ctx, user_id, device)?;
+    former_devices::release_name(ctx, user_id, &device.name)?;
+    if reason == Code::Unauthenticated {
+        return Ok(());
+    }
+    let mut record = former_devices::record(device, reason);
+    if reason == Code::DeviceWiped {
+        record.1.name_hash = former_devices::name_hash(ctx, &device.name);
+        record.1.push_job = target.map(|target| push_jobs::schedule_final(ctx, user_id, target));
+    }
+    former_devices::insert(ctx, user_id, [record])
 }
 
 /// Moves a new device's cursors to the start of the history. Unless

@@ -10,7 +10,7 @@ use roost_proto::storage::{FormerAccount, RemoveAccount, Trim, User};
 use roost_proto::v1::Code;
 
 use super::settings::{self, LockPurpose};
-use super::{erasure_tombstone, memberships, peers, token_revocation};
+use super::{erasure_tombstone, former_devices, memberships, peers, token_revocation};
 use crate::rows;
 use crate::shard::delivery::{push_eligibility, webhooks};
 use crate::shard::engine::context::{Account, Context};
@@ -81,7 +81,10 @@ pub(crate) fn remove(ctx: &mut Context<'_>, mut user: Account<'_>) -> Result<(),
     memberships::leave_all(ctx, &user)?;
     for mut device in std::mem::take(&mut user.devices) {
         ctx.close_sessions(user.id, device.device, Code::Unauthenticated);
-        push_eligibility::reset(ctx, &mut device);
+        push_eligibility::cancel_all(ctx, &mut device);
+    }
+    for (_, mut former) in former_devices::load(ctx, user.id)? {
+        timers::cancel(ctx, &mut former.push_job);
     }
     timers::cancel(ctx, &mut ctx.settings(user.id)?.media_job);
     token_revocation::revoke_all(ctx, user.id, &mut *ctx.settings(user.id)?);

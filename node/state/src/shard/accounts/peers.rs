@@ -5,7 +5,7 @@
 
 use roost_base::ids::UserRef;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{AccessList, ErasedPeer, Number, SetPeer};
+use roost_proto::storage::{AccessList, AccessRow, ErasedPeer, SetPeer};
 use roost_proto::v1::Code;
 
 use crate::rows::{self, View as _};
@@ -28,7 +28,14 @@ pub(crate) fn set(ctx: &mut Context<'_>, set: &SetPeer) -> Handled {
     let key = (user_id, AccessList::Peers, peer);
     match (set.peer_incarnation, ctx.account(user_id)?) {
         (0, _) => ctx.txn.delete(rows::Access, key),
-        (number, Some(_)) => ctx.txn.put(rows::Access, key, Number { number }),
+        (number, Some(_)) => ctx.txn.put(
+            rows::Access,
+            key,
+            AccessRow {
+                number,
+                seqs: Vec::new(),
+            },
+        ),
         (_, None) => return reject(Code::NotFound, "no such user"),
     }
     Ok(done())

@@ -4,13 +4,12 @@
 use bytes::Bytes;
 use roost_base::ids::UserRef;
 use roost_proto::storage::{
-    AccountSettings, CreateLinkCode, Device, FormerDevice, SetBlocked, SetRegistrationLock,
-    Suspend, User,
+    AccountSettings, CreateLinkCode, SetBlocked, SetRegistrationLock, Suspend, User,
 };
 use roost_proto::v1::{BlockNotice, Code, Error as Rejection, LockNotice, notice};
 
-use crate::rows::{self, View as _};
-use crate::shard::delivery::notices;
+use crate::rows;
+use crate::shard::delivery::{notices, push_eligibility};
 use crate::shard::engine::context::{Account, Context};
 use crate::shard::engine::rejection::{Handled, done, reject, rejection};
 use crate::shard::queue::consent;
@@ -22,10 +21,6 @@ pub const LINK_TTL_MS: u64 = 5 * 60 * 1000;
 
 /// Maximum number of users that an account can block. Blocking more fails with `QUEUE_FULL`.
 const BLOCKS_MAX: u32 = 1000;
-
-/// Maximum number of former devices tracked per account. Devices that were removed earlier are
-/// rejected with `UNAUTHENTICATED` instead of `REGISTERED_ELSEWHERE`.
-const FORMER_DEVICES_MAX: usize = 32;
 
 /// Lockout duration after the first wrong registration lock code. It doubles with each further
 /// wrong code.
@@ -211,6 +206,9 @@ pub(crate) fn set_blocked(ctx: &mut Context<'_>, set: &SetBlocked) -> Handled {
         blocked: set.blocked,
     };
     notices::append(ctx, &mut user, notice::Notice::BlockChanged(notice))?;
+    if set.blocked {
+        push_eligibility::settle(ctx, &mut user, set.by_device, peer, u64::MAX);
+    }
     Ok(done())
 }
 
@@ -229,31 +227,6 @@ pub(crate) fn suspend(ctx: &mut Context<'_>, suspend: &Suspend) -> Handled {
         }
     }
     Ok(done())
-}
-
-/// Records that a registration has replaced these devices, and evicts the oldest records beyond the
-/// limit.
-pub(crate) fn record_former_devices(
-    ctx: &Context<'_>,
-    user_id: UserRef<'_>,
-    devices: &[Device],
-) -> Result<(), Error> {
-    for device in devices {
-        let row = FormerDevice {
-            key_hash: device.key_hash.clone(),
-            reason: Code::RegisteredElsewhere.into(),
-        };
-        ctx.txn
-            .put(rows::FormerDevice, (user_id, device.device), row);
-    }
-    let all: Vec<_> = ctx
-        .txn
-        .scan(rows::FormerDevice, user_id)
-        .collect::<Result<_, _>>()?;
-    for ((_, device), _) in all.iter().rev().skip(FORMER_DEVICES_MAX) {
-        ctx.txn.delete(rows::FormerDevice, (user_id, *device));
-    }
-    Ok(())
 }
 
 /// Whether none of the account's devices has been connected for `period_ms` of uptime.

@@ -12,7 +12,7 @@ use roost_proto::storage::{
 use roost_proto::v1::{Code, Error as Rejection};
 
 use super::settings::{self, LockPurpose};
-use super::{devices, lifecycle, ownership};
+use super::{devices, former_devices, lifecycle, ownership};
 use crate::rows;
 use crate::shard::engine::context::Context;
 use crate::shard::engine::rejection::{Handled, reject, rejection};
@@ -133,11 +133,14 @@ pub(crate) fn register(ctx: &mut Context<'_>, command: &Register) -> Handled {
     let is_abandoned = existing
         .as_ref()
         .map(|user| settings::is_abandoned(ctx, user));
-    let mut former_devices = Vec::new();
+    let mut records = Vec::new();
     if is_abandoned.transpose()? == Some(true)
         && let Some(user) = existing.take()
     {
-        former_devices.clone_from(&user.devices);
+        records = former_devices::load(ctx, user_id)?;
+        records.retain(|(_, row)| row.reason() == Code::DeviceWiped);
+        let record = |device| former_devices::record(device, Code::RegisteredElsewhere);
+        records.extend(user.devices.iter().map(record));
         lifecycle::remove(ctx, user)?;
     }
     let lock_hash = ctx.settings(user_id)?.lock_hash.clone();
@@ -153,7 +156,7 @@ pub(crate) fn register(ctx: &mut Context<'_>, command: &Register) -> Handled {
     // retries.
     let mut user = lifecycle::find_or_create(ctx, user_id)?;
     request.closed = true;
-    settings::record_former_devices(ctx, user_id, &former_devices)?;
+    former_devices::insert(ctx, user_id, records)?;
     let mut add_outcome = devices::replace_all(ctx, &mut user, command, is_same_owner)?;
     if let Some(outcome::Outcome::Device(device)) = &mut add_outcome.outcome {
         device.is_pin_verified = true;

@@ -2,13 +2,14 @@
 
 use roost_base::ids::UserRef;
 use roost_proto::storage::{Ack, AckOutcome, MarkRead, Outcome, outcome};
-use roost_proto::v1::{Code, Cursor};
+use roost_proto::v1::Cursor;
 
 use crate::shard::delivery::{push_eligibility, sent_copies};
 use crate::shard::engine::context::{Account, Context};
-use crate::shard::engine::rejection::{Handled, catch, done, reject};
-use crate::shard::engine::results::{Progress, Update};
-use crate::shard::queue::{acks, read_marks};
+use crate::shard::engine::rejection::{Handled, catch, done};
+use crate::shard::engine::results::Progress;
+use crate::shard::queue::acks;
+use crate::shard::queue::read_marks::{self, Audience};
 
 /// Advances a device's cursor, and then applies the read mark that came with it.
 pub(crate) fn ack(ctx: &mut Context<'_>, ack: &Ack) -> Handled {
@@ -32,19 +33,23 @@ pub(crate) fn ack(ctx: &mut Context<'_>, ack: &Ack) -> Handled {
     })))
 }
 
-/// Sets a read mark, and notifies the user's other devices if it advanced.
+/// Sets a read mark, and notifies the user's other devices unless it is outdated.
 pub(crate) fn mark_read(ctx: &mut Context<'_>, read: &MarkRead) -> Handled {
     let (mut user, index) = find_device(ctx, &read.user, read.device)?;
-    let update = read_marks::mark_read(ctx, &mut user, index, read)?;
-    let ref_seq = read.message_ref.unwrap_or_default().seq;
-    push_eligibility::withdraw_alert(ctx, &mut user, UserRef::new(&read.from), ref_seq);
-    if update == Update::Applied && (read.has_other_devices || ctx.limits.history_ms > 0) {
-        sent_copies::notify_read(ctx, &mut user, read)?;
+    let audience = read_marks::mark_read(ctx, &mut user, index, read)?;
+    if audience == Audience::Nobody {
+        return Ok(done());
     }
+    if read.has_other_devices || ctx.limits.history_ms > 0 {
+        sent_copies::notify_read(ctx, &mut user, index, read, audience)?;
+    }
+    let (chat, seq) = (UserRef::new(&read.from), read.up_to.unwrap_or_default().seq);
+    push_eligibility::settle(ctx, &mut user, read.device, chat, seq);
     Ok(done())
 }
 
 fn find_device<'a>(ctx: &Context<'a>, user: &'a str, device: u32) -> Handled<(Account<'a>, usize)> {
-    let found = ctx.device(UserRef::new(user), device)?;
-    found.map_or_else(|| reject(Code::Unauthenticated, "no such device"), Ok)
+    let user = UserRef::new(user);
+    let found = ctx.device(user, device)?;
+    found.map_or_else(|| ctx.reject_missing_device(user, device), Ok)
 }

@@ -92,7 +92,7 @@ pub(crate) fn finish(ctx: &mut Context<'_>, finish: &FinishJob) -> Handled {
         Some(job::Job::SendPush(wake)) if finish.token_is_invalid => {
             push_jobs::remove_token(ctx, wake)?
         }
-        Some(job::Job::SendPush(wake)) if is_done => push_jobs::schedule_repeat(ctx, id, wake)?,
+        Some(job::Job::SendPush(wake)) if is_done => push_jobs::record_sent(ctx, id, wake)?,
         Some(job::Job::SendPush(wake)) if due_ms >= expires_ms => {
             push_jobs::abandon(ctx, id, wake)?
         }

@@ -9,7 +9,7 @@
 //! ([`dedup_quota`]).
 
 use roost_base::failpoints::{self, Failpoint};
-use roost_base::ids::{UserHash, UserRef, validate_message_id};
+use roost_base::ids::{UserRef, validate_message_id};
 use roost_proto::storage::{DedupEntry, Entry, Send, SendItem, SendOrigin, SendOutcome, outcome};
 use roost_proto::v1::{Code, Cursor, Envelope, Error as Rejection, Relation, SendResponse, Status};
 
@@ -25,7 +25,7 @@ use crate::shard::groups::{fan_out, group_receipts};
 use crate::shard::queue::dedup::{Pair, PairId};
 use crate::shard::queue::eviction::{self, Capacity};
 use crate::shard::queue::{
-    consent, dedup_quota, entries, producers, redaction, refs, seq_gaps, withheld,
+    consent, dedup_quota, entries, order, producers, redaction, refs, seq_gaps, withheld,
 };
 use crate::storage::Error;
 use crate::time::{CLOCK_AHEAD_MAX_MS, DAY_MS};
@@ -98,6 +98,7 @@ pub(crate) fn send(ctx: &mut Context<'_>, send: &Send) -> Handled {
             to: send.to.clone(),
             status: status.into(),
             message_ref: row.message_ref,
+            order: row.order,
             error: row.error,
             last_removal_seq: group.map_or(0, |group| group.row.last_removal_seq),
             is_blocked: row.is_blocked && send.origin() == SendOrigin::Backend,
@@ -278,14 +279,14 @@ impl Sending<'_> {
         }
         let copy = needs_copy.then(|| envelope.clone());
         let row = match &mut self.target {
-            Target::User(user) if !user.removed => {
-                enqueue(ctx, user, self.pair.1, envelope, item.ttl_ms)?
-            }
+            Target::User(user) if !user.removed => enqueue(ctx, user, self.pair, envelope, item)?,
             Target::Group(group) => {
                 let message_ref = Some(group.next_ref());
-                fan_out::post(ctx, group, envelope, item)?;
+                let order = order::in_group(&group.row, item);
+                fan_out::post(ctx, group, Envelope { order, ..envelope }, item)?;
                 DedupEntry {
                     message_ref,
+                    order,
                     ..DedupEntry::default()
                 }
             }
@@ -298,6 +299,7 @@ impl Sending<'_> {
             let copy = Envelope {
                 to: self.to.to_owned(),
                 message_ref: row.message_ref,
+                order: row.order,
                 is_moderation: false,
                 ..copy
             };
@@ -405,23 +407,20 @@ impl Sending<'_> {
 fn enqueue(
     ctx: &mut Context<'_>,
     user: &mut Account<'_>,
-    sender: UserHash,
+    pair: PairId,
     mut envelope: Envelope,
-    ttl_ms: u64,
+    item: &SendItem,
 ) -> Handled<DedupEntry> {
+    let (sender, ttl_ms) = (pair.1, item.ttl_ms);
     let from = UserRef::new(&envelope.from);
     let is_blocked = !envelope.is_moderation && consent::has_blocked(ctx, user, from)?;
     if is_blocked || redaction::is_edit_for_former_owner(ctx, user, &envelope)? {
         if !withheld::has_capacity(user) {
             return Err(queue_full(Code::SenderQuota).into());
         }
-        envelope.message_ref = Some(refs::assign(ctx, user, sender));
+        let row = assign_ref_and_order(ctx, user, pair, &mut envelope, item)?;
         withheld::record(ctx, user, &envelope, ttl_ms, 0);
-        return Ok(DedupEntry {
-            message_ref: envelope.message_ref,
-            is_blocked,
-            ..DedupEntry::default()
-        });
+        return Ok(DedupEntry { is_blocked, ..row });
     }
     let is_withheld = !consent::is_visible(&envelope) && consent::is_stranger(ctx, user.id, from)?;
     let share = eviction::share_of(ctx, &envelope, sender);
@@ -434,8 +433,8 @@ fn enqueue(
         }
         Capacity::Exhausted(code) => return Err(queue_full(code).into()),
     };
-    let (message_ref, seq) = (Some(refs::assign(ctx, user, sender)), user.queue.next_seq);
-    envelope.message_ref = message_ref;
+    let row = assign_ref_and_order(ctx, user, pair, &mut envelope, item)?;
+    let seq = user.queue.next_seq;
     redaction::redact(ctx, user, &envelope)?;
     if is_withheld {
         withheld::record(ctx, user, &envelope, ttl_ms, seq);
@@ -449,8 +448,26 @@ fn enqueue(
         },
     )?;
     Ok(DedupEntry {
-        message_ref,
         entry_seq: if is_withheld { 0 } else { seq },
+        ..row
+    })
+}
+
+/// Gives a direct message its ref and its order, and returns a response with both.
+fn assign_ref_and_order(
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
+    pair: PairId,
+    envelope: &mut Envelope,
+    item: &SendItem,
+) -> Result<DedupEntry, Error> {
+    let message_ref = refs::assign(ctx, user, pair.1);
+    let mut sender = ctx.txn.modify_or_default(rows::Sender, pair)?;
+    envelope.message_ref = Some(message_ref);
+    envelope.order = order::assign(&mut sender, item, message_ref.seq);
+    Ok(DedupEntry {
+        message_ref: envelope.message_ref,
+        order: envelope.order,
         ..DedupEntry::default()
     })
 }

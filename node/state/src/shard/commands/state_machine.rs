@@ -11,7 +11,7 @@ use roost_proto::v1::Code;
 use super::{acknowledgments, deletion, inbound, jobs, send};
 use crate::rows::{Leap, Txn};
 use crate::shard::accounts::{
-    app_users, chat_states, contacts, devices, lifecycle, lookup_budget, peers, pubsub,
+    app_users, chat_states, contacts, devices, lifecycle, lookup_budget, peers, profiles, pubsub,
     service_accounts, settings, sign_up, sms_budget, token_revocation,
 };
 use crate::shard::delivery::{media, push_jobs, service_events};
@@ -161,7 +161,7 @@ fn dispatch(ctx: &mut Context<'_>, command: &Command) -> Handled {
         Kind::MergeChatStates(merge) => chat_states::merge(ctx, merge),
         Kind::SetContact(set) => contacts::set(ctx, set),
         Kind::Subscribe(subscribe) => contacts::subscribe(ctx, subscribe),
-        Kind::SetProfile(set) => contacts::set_profile(ctx, set),
+        Kind::SetProfile(set) => profiles::set(ctx, set),
         Kind::Publish(publish) => pubsub::publish(ctx, publish),
         Kind::Retract(retract) => pubsub::retract(ctx, retract),
         Kind::ChangeGroup(change) => management::change(ctx, change),

@@ -1,5 +1,6 @@
 //! What surrounds an entry: notices, copies for other devices, files, push and webhooks.
 
+pub(crate) mod alerts;
 pub(crate) mod inbox;
 pub(crate) mod media;
 pub(crate) mod notices;

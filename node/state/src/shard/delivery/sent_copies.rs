@@ -17,6 +17,7 @@ use crate::shard::engine::context::{Account, Context};
 use crate::shard::engine::outbox::entry_bytes;
 use crate::shard::engine::results::Disposition;
 use crate::shard::queue::eviction::{self, Capacity, Share};
+use crate::shard::queue::read_marks::Audience;
 use crate::shard::queue::{entries, history};
 use crate::storage::Error;
 
@@ -43,21 +44,36 @@ pub(crate) fn accept(
     Ok(Disposition::Applied)
 }
 
-/// Notifies the other devices of a read mark. The notice is dropped if the queue is more than half
-/// full, so that it never displaces a message.
+/// Notifies the other devices of a read mark by the device at `index`. The notice is dropped if the
+/// queue is more than half full, so that it never displaces a message.
 pub(crate) fn notify_read(
     ctx: &mut Context<'_>,
     user: &mut Account<'_>,
+    index: usize,
     read: &MarkRead,
+    audience: Audience,
 ) -> Result<(), Error> {
+    let seq = read.up_to.unwrap_or_default().seq;
+    let hash = ctx
+        .secret
+        .hash_u64("read", &[read.from.as_bytes(), &seq.to_be_bytes()]);
+    let is_private = audience != Audience::Chat;
+    if std::mem::replace(&mut user.devices[index].last_read_hash, hash) == hash && is_private {
+        return Ok(());
+    }
     let notice = notice::Notice::Read(ReadNotice {
         from: read.from.clone(),
         up_to: read.up_to,
+        is_private,
     });
     let envelope = Envelope {
         from: read.user.clone(),
         device: read.device,
-        to: read.from.clone(),
+        // A copy needs a recipient.
+        to: match read.from.as_str() {
+            "" => read.user.clone(),
+            chat => chat.to_owned(),
+        },
         ..notices::envelope(ctx, notice)
     };
     if is_needed(ctx, user, &envelope) && eviction::is_half_free(ctx, user, entry_bytes(&envelope))

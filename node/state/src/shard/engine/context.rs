@@ -11,7 +11,7 @@ use roost_proto::v1::{Code, Receipt};
 
 use super::effects::Effects;
 use super::rejection::{Handled, reject};
-use crate::rows::{self, RowMut, Txn};
+use crate::rows::{self, RowMut, Txn, View as _};
 use crate::storage::Error;
 use crate::time::{self, CLOCK_AHEAD_MAX_MS, client_time_lag_ms, day};
 
@@ -181,7 +181,7 @@ impl<'t> Context<'t> {
             None => reject(Code::NotFound, "no such account"),
             Some(user) if by_device == 0 => Ok(user),
             Some(user) if user.device_index(by_device).is_none() => {
-                reject(Code::Unauthenticated, "no such device")
+                self.reject_missing_device(id, by_device)
             }
             Some(user) if user.suspended => reject(Code::Suspended, "the account is suspended"),
             Some(user) => Ok(user),
@@ -204,6 +204,17 @@ impl<'t> Context<'t> {
             return reject(Code::Forbidden, reason);
         }
         Ok(user)
+    }
+
+    /// Rejects the command of a device that was removed after it had logged in.
+    pub(crate) fn reject_missing_device<T>(&self, user: UserRef<'_>, device: u32) -> Handled<T> {
+        let former = self
+            .txn
+            .get_or_default(rows::FormerDevice, (user, device))?;
+        match former.reason() {
+            Code::DeviceWiped => reject(Code::DeviceWiped, "the device was wiped"),
+            _ => reject(Code::Unauthenticated, "no such device"),
+        }
     }
 
     /// Borrows an account's rarely read data.

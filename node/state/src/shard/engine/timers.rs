@@ -1,7 +1,7 @@
 //! Timers: `Job` rows, ordered by due time.
 
 use roost_base::ids::UserRef;
-use roost_proto::storage::{Job, JobId, PushKind, User, job};
+use roost_proto::storage::{Device, Job, JobId, PushKind, SendPush, User, job};
 
 use super::context::Context;
 use crate::rows::{self, View as _};
@@ -76,17 +76,45 @@ pub fn is_external(
         return Ok(false);
     }
     match &job.job {
-        Some(job::Job::SendPush(wake)) => {
+        Some(job::Job::SendPush(wake)) if !wake.is_final => {
             let user = user(UserRef::new(&wake.user))?.unwrap_or_default();
-            let device = user.devices.iter().find(|it| it.push_job == Some(id));
-            Ok(device.is_some_and(|device| {
-                wake.kind() != PushKind::Alert || user.has_pending_alert(device, now_ms)
-            }))
+            let device = user
+                .devices
+                .iter()
+                .find(|it| push_job(it, wake) == Some(id));
+            Ok(device.is_some_and(|device| is_push_needed(&user, device, wake, now_ms)))
         }
         Some(job::Job::CallWebhook(service)) => Ok(user(UserRef::new(service))?
             .as_ref()
             .is_some_and(User::has_pending_webhook)),
         _ => Ok(true),
+    }
+}
+
+/// Returns a device's job for this kind of push.
+pub(crate) fn push_job(device: &Device, wake: &SendPush) -> Option<JobId> {
+    match wake.kind() {
+        PushKind::Silent => device.silent.as_ref()?.job,
+        PushKind::Alert | PushKind::Call => device.push_job,
+    }
+}
+
+/// Whether a due push still has its reason. A later message does not stand in for one that was
+/// withdrawn, because it needs its own grace period. Nor does a stranger's request.
+fn is_push_needed(user: &User, device: &Device, wake: &SendPush, now_ms: u64) -> bool {
+    match wake.kind() {
+        PushKind::Call => true,
+        PushKind::Alert => {
+            let is_follow_up = device.scheduled_seq == device.pushed_seq;
+            user.pending_alerts(device, now_ms).any(|it| {
+                it.first_seq <= device.scheduled_seq
+                    && (is_follow_up || it.last_seq > device.pushed_seq)
+            })
+        }
+        PushKind::Silent => device.silent.as_ref().is_some_and(|it| {
+            user.is_pending(device, it.accepted)
+                || user.is_pending(device, it.stranger) && it.refilled_ms <= now_ms
+        }),
     }
 }
 

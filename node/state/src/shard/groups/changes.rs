@@ -72,9 +72,10 @@ pub(super) fn store<'a>(
         }
         group.row.next_seq += 1;
     }
-    if matches!(cause, Cause::Request | Cause::Removal) {
+    let is_deleted = cause == Cause::Deletion && group.is_closed();
+    if cause != Cause::Response && !is_deleted {
         for member in &removed {
-            former_members::add(ctx, &mut group, UserRef::new(&member.user))?;
+            former_members::add(ctx, &mut group, &before[&member.member_number])?;
         }
     }
     if !group.is_needed() {

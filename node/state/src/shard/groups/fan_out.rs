@@ -4,9 +4,10 @@
 //! order. The message then goes through the outbox to the queues of all current members, in the
 //! order in which the group accepted it. One outbox row carries a single copy of the message for
 //! many members. Invited users are included, because only their own shard has a record of whether
-//! they have joined.
+//! they have joined. An edit goes only to the members who were sent its message, and a deletion
+//! also to the former members who were.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -19,8 +20,8 @@ use roost_proto::v1::{
 };
 
 use super::group_state::{self, Group, MUTED, NOT_A_MEMBER};
-use super::{file_recipients, group_receipts};
-use crate::rows;
+use super::{file_recipients, former_members, group_receipts};
+use crate::rows::{self, View as _};
 use crate::shard::engine::context::Context;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{Handled, reject};
@@ -54,17 +55,80 @@ pub(crate) fn post(
     if let Some(target) = envelope.relates_to.as_deref().filter(|it| it.redacts()) {
         authorize_redaction(ctx, group, sender, target, restriction)?;
     }
+    let deleted_seq = deleted_seq(ctx, group, &envelope)?;
+    let former = deleted_seq.map(|seq| former_members::who_were_sent(ctx, group, seq));
+    let former = former.transpose()?.unwrap_or_default();
+    let mut former: BTreeMap<_, _> = former.into_iter().map(|it| (it.user.clone(), it)).collect();
     // An edit repeats its message, so it goes only to those who were sent that.
-    let end = message_index::edited_ref(&envelope).map_or(u64::MAX, |target| target.seq);
+    let edited_seq = message_index::edited_ref(&envelope).map(|target| target.seq);
+    let end = edited_seq.or(deleted_seq.filter(|_| !former_members::is_full(group)));
     let sender = sender.0;
     let recipients = group_state::recipients(&group.members, |number, it| {
-        number != sender && it.added_at_seq < end
+        let was_sent = end.is_none_or(|end| it.added_at_seq < end) || former.contains_key(&it.user);
+        number != sender && was_sent
     });
     file_recipients::record(ctx, group.id, &envelope, &recipients, item.ttl_ms)?;
     group_receipts::start_tracking(ctx, group, sender, &recipients, &envelope)?;
     let envelope = group.assign_seq(envelope);
     let skipped_users = send(ctx, &recipients, &envelope, item.ttl_ms)?;
+    if let Some(seq) = deleted_seq {
+        for member in group.members.values() {
+            former.remove(&member.user);
+        }
+        let former = former.into_values().collect();
+        delete_for_former_members(ctx, seq, former, &envelope, item.ttl_ms)?;
+    }
     Ok(notify_undelivered(ctx, &envelope, skipped_users)?)
+}
+
+/// Returns the seq of the message that `envelope` deletes, if the group still tracks that message.
+fn deleted_seq(
+    ctx: &Context<'_>,
+    group: &Group<'_>,
+    envelope: &Envelope,
+) -> Result<Option<u64>, Error> {
+    let target = envelope.relates_to.as_deref();
+    let Some(target) = target.filter(|it| it.relation() == Relation::Deletion) else {
+        return Ok(None);
+    };
+    let seq = target.message_ref.unwrap_or_default().seq;
+    let receipts = ctx.txn.get(rows::GroupReceipts, (group.id, seq))?;
+    let is_message = receipts.is_some_and(|it| {
+        it.sender != 0 && matches!(it.relation(), Relation::Unspecified | Relation::Reply)
+    });
+    Ok(is_message.then_some(seq))
+}
+
+/// Sends the deletion of the message with this seq to former members, without any content. It is
+/// sent only once, so that nobody can flood a user who has left.
+fn delete_for_former_members(
+    ctx: &mut Context<'_>,
+    seq: u64,
+    mut to: Vec<Recipient>,
+    deletion: &Envelope,
+    ttl_ms: u64,
+) -> Result<(), Error> {
+    if to.is_empty() {
+        return Ok(());
+    }
+    let key = (UserRef::new(&deletion.group), seq);
+    let mut receipts = ctx.txn.modify_or_default(rows::GroupReceipts, key)?;
+    if receipts.is_deleted_for_former_members {
+        return Ok(());
+    }
+    let deletion = Envelope {
+        kind: Kind::Text.into(),
+        body: Bytes::new(),
+        file_id: String::new(),
+        urgent: false,
+        ..deletion.clone()
+    };
+    let skipped_users = outbox::backlogged_recipients(ctx, &to, &deletion)?;
+    let skipped_users = BTreeSet::from_iter(skipped_users);
+    to.retain(|it| !skipped_users.contains(&it.user));
+    ctx.effects.dropped_copies += skipped_users.len() as u64;
+    receipts.is_deleted_for_former_members = skipped_users.is_empty();
+    outbox::enqueue_group_message(ctx, &to, &deletion, ttl_ms, Membership::Former)
 }
 
 /// Returns the reason why a member can only delete their own messages, if there is one.

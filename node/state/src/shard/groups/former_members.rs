@@ -1,13 +1,16 @@
-//! The app users who have recently left a group. A moderator's deletion must reach them, because
-//! whoever reports a message often leaves, or is removed by its author.
+//! The users who have recently left a group. The deletion of a message that they were sent must
+//! still reach them: it may be in their queue or on their devices, and whoever reports a message
+//! often leaves, or is removed by its author.
 
 use roost_base::ids::UserRef;
-use roost_proto::storage::{AccessList, Recipient};
+use roost_proto::storage::{AccessList, AccessRow, MemberRow, Recipient};
+use roost_proto::v1::Range;
 
 use super::group_receipts::RETENTION_MS;
-use super::group_state::{self, Group, MEMBERS_MAX};
+use super::group_state::{Group, MEMBERS_MAX};
 use crate::rows::{self, View as _};
 use crate::shard::engine::context::Context;
+use crate::shard::queue::seq_gaps;
 use crate::storage::Error;
 
 const LIST: AccessList = AccessList::FormerMembers;
@@ -15,49 +18,79 @@ const LIST: AccessList = AccessList::FormerMembers;
 /// Maximum number of former members per group. Further ones are not recorded.
 const FORMER_MEMBERS_MAX: u32 = 4 * MEMBERS_MAX as u32;
 
-/// Records that a user has left.
+/// Maximum number of memberships recorded per former member. Beyond that, the oldest are merged.
+const MEMBERSHIPS_MAX: usize = 8;
+
+/// Records that a member has left.
 pub(crate) fn add(
     ctx: &mut Context<'_>,
     group: &mut Group<'_>,
-    user: UserRef<'_>,
+    member: &MemberRow,
 ) -> Result<(), Error> {
-    if !user.is_app_user() || !group_state::is_in_reach(group.id, &group.row) {
-        return Ok(());
-    }
-    let mut row = ctx
-        .txn
-        .modify_or_default(rows::Access, (group.id, LIST, user))?;
+    let key = (group.id, LIST, UserRef::new(&member.user));
+    let mut row = ctx.txn.modify_or_default(rows::Access, key)?;
     if row.existed() || group.row.former_member_count < FORMER_MEMBERS_MAX {
         group.row.former_member_count += u32::from(!row.existed());
         row.number = ctx.now();
+        row.seqs.push(Range {
+            first: member.added_at_seq,
+            last: group.row.next_seq - 1,
+        });
+        if row.seqs.len() > MEMBERSHIPS_MAX {
+            let oldest = row.seqs.remove(0);
+            row.seqs[0].first = oldest.first;
+        }
         group.schedule_maintenance(ctx, ctx.now().saturating_add(RETENTION_MS));
     }
     Ok(())
 }
 
-/// Returns those who have left at or after `time_ms`, and have not returned.
-pub(crate) fn since(
+/// Forgets the membership of a user who was removed before their shard declined the invitation with
+/// this seq. They have received nothing.
+pub(crate) fn cancel(
+    ctx: &Context<'_>,
+    group: UserRef<'_>,
+    user: UserRef<'_>,
+    invitation_seq: u64,
+) -> Result<(), Error> {
+    if let Some(mut row) = ctx.txn.modify(rows::Access, (group, LIST, user))? {
+        row.seqs.retain(|it| it.first != invitation_seq);
+    }
+    Ok(())
+}
+
+/// Returns those who were sent the message with this seq, and have left since. They may have
+/// returned.
+pub(crate) fn who_were_sent(
     ctx: &Context<'_>,
     group: &Group<'_>,
-    time_ms: u64,
+    seq: u64,
 ) -> Result<Vec<Recipient>, Error> {
+    if seq > group.row.last_removal_seq {
+        return Ok(Vec::new());
+    }
     let mut rows = load(ctx, group)?;
-    rows.retain(|(user, left_ms)| {
-        *left_ms >= time_ms && group.member(UserRef::new(user)).is_none()
-    });
-    let recipients = rows.into_iter().map(|(user, left_ms)| Recipient {
+    rows.retain(|(_, row)| seq_gaps::contains(&row.seqs, seq));
+    let ahead_ms = ctx.now().saturating_sub(ctx.client_now());
+    let recipients = rows.into_iter().map(|(user, row)| Recipient {
         user,
-        left_ms: left_ms.saturating_sub(ctx.now().saturating_sub(ctx.client_now())),
+        left_ms: row.number.saturating_sub(ahead_ms),
         ..Recipient::default()
     });
     Ok(recipients.collect())
 }
 
+/// Whether a member who was added later may have been sent a message during an unrecorded
+/// membership.
+pub(crate) fn is_full(group: &Group<'_>) -> bool {
+    group.row.former_member_count >= FORMER_MEMBERS_MAX
+}
+
 /// Forgets those who left long ago, and returns when the next one is due.
 pub(crate) fn prune(ctx: &mut Context<'_>, group: &mut Group<'_>) -> Result<Option<u64>, Error> {
     let mut due_times = Vec::new();
-    for (user, left_ms) in load(ctx, group)? {
-        match left_ms.saturating_add(RETENTION_MS) {
+    for (user, row) in load(ctx, group)? {
+        match row.number.saturating_add(RETENTION_MS) {
             due_ms if due_ms > ctx.now() => due_times.push(due_ms),
             _ => ctx
                 .txn
@@ -68,11 +101,11 @@ pub(crate) fn prune(ctx: &mut Context<'_>, group: &mut Group<'_>) -> Result<Opti
     Ok(due_times.into_iter().min())
 }
 
-fn load(ctx: &Context<'_>, group: &Group<'_>) -> Result<Vec<(String, u64)>, Error> {
+fn load(ctx: &Context<'_>, group: &Group<'_>) -> Result<Vec<(String, AccessRow)>, Error> {
     if group.row.former_member_count == 0 {
         return Ok(Vec::new());
     }
     let rows = ctx.txn.scan(rows::Access, (group.id, LIST));
-    rows.map(|row| row.map(|((_, _, user), left)| (user, left.number)))
+    rows.map(|row| row.map(|((_, _, user), row)| (user, row)))
         .collect()
 }

@@ -143,7 +143,7 @@ impl<'a> Group<'a> {
     /// Whether the group needs its rows. Without members, an app group keeps its settings and bans,
     /// and so does a group that a moderator may still need.
     pub(crate) fn is_needed(&self) -> bool {
-        !self.is_closed() || self.row.former_member_count > 0
+        !self.is_closed() || self.row.former_member_count > 0 && is_in_reach(self.id, &self.row)
     }
 
     /// Whether nobody can ever post to the group again.
@@ -351,12 +351,14 @@ impl Draft<'_> {
         let notice = GroupNotice {
             removed: removed.map(|member| member.user.clone()).collect(),
             roles: roles.collect(),
+            has_new_name: self.row.name != before.row.name,
+            has_new_posting_rule: self.row.only_admins_post != before.row.only_admins_post,
             ..notice
         };
         let has_changes = notice.has_new_avatar
-            || !(notice.removed.is_empty() && notice.roles.is_empty())
-            || self.row.name != before.row.name
-            || self.row.only_admins_post != before.row.only_admins_post;
+            || notice.has_new_name
+            || notice.has_new_posting_rule
+            || !(notice.removed.is_empty() && notice.roles.is_empty());
         has_changes.then_some(notice)
     }
 }

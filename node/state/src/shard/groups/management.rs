@@ -22,7 +22,7 @@ use super::group_state::{
 };
 use super::{former_members, group_receipts, moderation};
 use crate::rows::{self, View as _};
-use crate::shard::accounts::erasure_tombstone;
+use crate::shard::accounts::{erasure_tombstone, profiles};
 use crate::shard::engine::context::Context;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{Handled, catch, done, reject};
@@ -267,10 +267,10 @@ fn apply(
     if !draft.apply(actor, edit) {
         return reject(Code::QueueFull, GROUP_FULL);
     }
-    let profile = edit.avatar.as_ref().map(|avatar| Profile {
-        avatar: avatar.avatar.clone(),
-        avatar_type: avatar.avatar_type.clone(),
-        ..Profile::default()
+    let profile = edit.avatar.clone().map(|avatar| {
+        let mut profile = Profile::default();
+        profiles::set_avatar(&mut profile, avatar);
+        profile
     });
     // A retried command must not send a second notice.
     let has_new_avatar = profile.is_some() && ctx.txn.get(rows::Profile, group.id)? != profile;
@@ -335,6 +335,8 @@ pub(crate) fn handle_response(
         if draft.member_mut(member).is_some() {
             notice.by.clone_from(&member.user);
             draft.remove(UserRef::new(&member.user));
+        } else {
+            former_members::cancel(ctx, id, UserRef::new(&member.user), response.message_ref)?;
         }
     }
     draft.ensure_owner();

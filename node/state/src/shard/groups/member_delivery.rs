@@ -84,8 +84,14 @@ pub(crate) fn deliver(ctx: &mut Context<'_>, message: &GroupMessage) -> Result<D
         // Remove the text that the message redacts, even if the message itself has expired or does
         // not fit in the queue.
         inbox::redact(ctx, &mut user, &envelope)?;
+        // The id may have a new owner by now, who has at most inherited the queued text.
+        let is_former = membership == Membership::Former;
+        if is_former && user.owner.since_ms >= recipient.left_ms {
+            continue;
+        }
         if ttl_ms > 0
             && inbox::offer(ctx, &mut user, envelope, ttl_ms, share)? == Disposition::Dropped
+            && !is_former
         {
             undelivered_users.push(recipient.user.clone());
         }
@@ -109,8 +115,7 @@ fn update_membership(
     response: &mut GroupResponse,
 ) -> Result<bool, Error> {
     let row = match membership {
-        // The id may belong to a new account by now.
-        Membership::Former => return Ok(user.owner.since_ms < recipient.left_ms),
+        Membership::Former => return Ok(true),
         Membership::Leave => {
             let row = memberships::find(ctx, user.id, member)?;
             let removed = row.map(|row| memberships::remove(ctx, user.id, member.group, row));

@@ -9,7 +9,7 @@
 
 use roost_base::ids::{UserId, UserRef};
 use roost_proto::storage::change_group::Action;
-use roost_proto::storage::{AccessList, GroupEdit, Membership, Number, Restriction};
+use roost_proto::storage::{AccessList, AccessRow, GroupEdit, Membership, Restriction};
 use roost_proto::v1::{Code, Cursor, Envelope, Kind, Reference, Relation};
 
 use super::former_members;
@@ -102,7 +102,14 @@ pub(crate) fn restrict(
     }
     let key = (group, list, user);
     match number {
-        Some(number) => ctx.txn.put(rows::Access, key, Number { number }),
+        Some(number) => ctx.txn.put(
+            rows::Access,
+            key,
+            AccessRow {
+                number,
+                seqs: Vec::new(),
+            },
+        ),
         None => ctx.txn.delete(rows::Access, key),
     }
     Ok(Update::Applied)
@@ -165,8 +172,8 @@ pub(crate) fn delete_message(
         ..Envelope::default()
     };
     let members = group_state::recipients(&group.members, |_, _| true);
-    let sent_ms = receipts.as_ref().map_or(0, |it| it.accepted_ms);
-    let former_members = former_members::since(ctx, &group, sent_ms)?;
+    let mut former_members = former_members::who_were_sent(ctx, &group, seq)?;
+    former_members.retain(|it| group.member(UserRef::new(&it.user)).is_none());
     let everyone = [&members[..], &former_members].concat();
     if !outbox::backlogged_recipients(ctx, &everyone, &envelope)?.is_empty() {
         return outbox::overloaded();

@@ -222,7 +222,8 @@ fn group_receipts_for<'k>(
     are_dropped: bool,
 ) -> Vec<OutboxItem> {
     let mut receipts: BTreeMap<(&str, u64, u64), Vec<Range>> = BTreeMap::new();
-    for entry in entries.filter(|entry| entry.has_sender && !entry.group.is_empty()) {
+    // Only a group's entries have a member number, except for a deletion sent to a former member.
+    for entry in entries.filter(|entry| entry.has_sender && entry.member != 0) {
         let key = (
             &entry.group[..],
             entry.message_ref.incarnation,

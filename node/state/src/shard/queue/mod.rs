@@ -13,6 +13,7 @@ pub(crate) mod eviction;
 pub(crate) mod expiry;
 pub(crate) mod history;
 pub(crate) mod message_index;
+pub(crate) mod order;
 pub(crate) mod producers;
 pub(crate) mod read_marks;
 pub(crate) mod receipt_inbox;

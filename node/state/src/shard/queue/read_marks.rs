@@ -13,22 +13,31 @@ use crate::shard::engine::context::{Account, Context};
 use crate::shard::engine::effects::UserUsage;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{Handled, reject};
-use crate::shard::engine::results::Update;
 
 /// Maximum number of conversations in which a user can have a read mark. Further marks are rejected
 /// with `QUEUE_FULL`.
 const READ_MARKS_MAX: u64 = 100_000;
 
-/// Marks a conversation as read up to an entry that the device at `index` has acknowledged. Returns
-/// `Skipped` if the mark does not advance.
+/// The audience of a read mark.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// The mark is outdated.
+    Nobody,
+    /// Only the user's other devices are told.
+    OwnDevices,
+    /// The chat's other participants are told too.
+    Chat,
+}
+
+/// Marks a conversation as read up to an entry that the device at `index` has acknowledged.
 pub(crate) fn mark_read(
     ctx: &mut Context<'_>,
     user: &mut Account<'_>,
     index: usize,
     read: &MarkRead,
-) -> Handled<Update> {
+) -> Handled<Audience> {
     let from = UserRef::new(&read.from);
-    if !from.is_valid() {
+    if !(from.is_valid() || read.is_private && read.from.is_empty()) {
         return reject(Code::Invalid, "malformed sender user id");
     }
     let up_to = read.up_to.unwrap_or_default();
@@ -36,7 +45,7 @@ pub(crate) fn mark_read(
         return reject(Code::BadCursor, "the cursor does not belong to this queue");
     }
     if seq_gaps::is_foreign(&user.queue.lost_seqs, user.queue.last_seq(), up_to.seq) {
-        return Ok(Update::Skipped);
+        return Ok(Audience::Nobody);
     }
     // The cursor in an ack response skips expired entries, so a read mark up to that cursor is also
     // valid.
@@ -44,6 +53,9 @@ pub(crate) fn mark_read(
     if up_to.seq > acked_seq {
         let reason = "only entries that this device has acknowledged can be marked as read";
         return reject(Code::NotDelivered, reason);
+    }
+    if read.is_private {
+        return Ok(Audience::OwnDevices);
     }
     if from.is_group() {
         return mark_group_read(ctx, read, acked_seq);
@@ -60,7 +72,7 @@ pub(crate) fn mark_read(
         .txn
         .modify_or_default(rows::ReadMark, (user.id, sender))?;
     if up_to_seq <= mark.up_to_seq {
-        return Ok(Update::Skipped);
+        return Ok(Audience::Nobody);
     }
     if !mark.existed() && user.read_marks >= READ_MARKS_MAX {
         return reject(Code::QueueFull, "too many read marks");
@@ -75,18 +87,19 @@ pub(crate) fn mark_read(
             .users
             .push(UserUsage::ReadMarks(user.read_marks));
     }
-    Ok(Update::Applied)
+    Ok(Audience::Chat)
 }
 
 /// Reports to a group how far this member has read its messages. A read mark also accepts the
-/// group if it is a message request, even a mark that covers no messages.
-fn mark_group_read(ctx: &mut Context<'_>, read: &MarkRead, acked_seq: u64) -> Handled<Update> {
+/// group if it is a message request, even a mark that covers no messages. A mark that is of no
+/// use to the group may be for the messages of an earlier membership, so it counts as private.
+fn mark_group_read(ctx: &mut Context<'_>, read: &MarkRead, acked_seq: u64) -> Handled<Audience> {
     let group = UserRef::new(&read.from);
     let Some(mut membership) = ctx
         .txn
         .modify(rows::Membership, (UserRef::new(&read.user), group))?
     else {
-        return reject(Code::NotFound, "you are not a member of this group");
+        return Ok(Audience::OwnDevices);
     };
     let message_ref = read.message_ref.unwrap_or_default();
     if message_ref.seq > membership.read_seq {
@@ -110,8 +123,8 @@ fn mark_group_read(ctx: &mut Context<'_>, read: &MarkRead, acked_seq: u64) -> Ha
         || acked_seq < membership.joined_at.unwrap_or_default().seq
     {
         // A device that has not received the invitation is responding to an earlier one.
-        return Ok(Update::Skipped);
+        return Ok(Audience::OwnDevices);
     }
     membership.is_message_request = false;
-    Ok(Update::Applied)
+    Ok(Audience::Chat)
 }

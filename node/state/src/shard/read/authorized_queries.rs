@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::{InvalidId, UserId, UserRef};
 use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
@@ -13,7 +12,9 @@ use roost_proto::peer::{
     PublishedTopic, ReadAccessList, ReadFileRecipients, ReadGroup, ReadGroupReceipts,
     ReadLookupBudget, ReadMedia, ReadProfile, ReadPublishedItems, UserList, UserSummary,
 };
-use roost_proto::storage::{Access, AccessList, FileRecipients, ItemRow, Media, MemberRow, Number};
+use roost_proto::storage::{
+    Access, AccessList, AccessRow, FileRecipients, ItemRow, Media, MemberRow,
+};
 use roost_proto::v1::{ChatState, ChatStates, Cursor, ephemeral_event};
 
 use super::reader::Reader;
@@ -174,7 +175,7 @@ pub fn access_list(reader: &Reader<'_>, request: &ReadAccessList) -> Result<Acce
     };
     let entries = rows
         .into_iter()
-        .map(|(user, Number { number })| AccessListEntry {
+        .map(|(user, AccessRow { number, .. })| AccessListEntry {
             user,
             mute_ends_ms: if list == AccessList::Mutes { number } else { 0 },
         });
@@ -228,7 +229,11 @@ pub fn file_recipients(
 pub fn profile(reader: &Reader<'_>, request: &ReadProfile) -> Result<Profile, Error> {
     let user = UserId::parse(&request.user)?;
     let requester = UserId::parse(&request.requester)?;
-    Ok(visible_profile(reader, &user, &requester)?)
+    let mut profile = visible_profile(reader, &user, &requester)?;
+    if request.omits_avatar {
+        profile.avatar.clear();
+    }
+    Ok(profile)
 }
 
 /// Returns those of the requested users who have an account that is visible to the requester.
@@ -335,7 +340,8 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
         name: row.name,
         only_admins_post: row.only_admins_post,
         members,
-        avatar_id: summarize_profile(reader.get_or_default(rows::Profile, group.to_ref())?)
+        avatar_id: reader
+            .get_or_default(rows::Profile, group.to_ref())?
             .avatar_id,
         newest_seq: row.next_seq - 1,
         mute_ends_ms: mute.number,
@@ -484,21 +490,12 @@ fn visible_profile(
 
 fn summarize_profile(profile: Profile) -> ProfileSummary {
     ProfileSummary {
-        avatar_id: if profile.avatar.is_empty() {
-            String::new()
-        } else {
-            avatar_id(&profile.avatar)
-        },
+        avatar_id: profile.avatar_id,
         avatar_bytes: u32::try_from(profile.avatar.len()).unwrap_or(u32::MAX),
         name: profile.name,
         avatar_type: profile.avatar_type,
         last_seen_ms: profile.last_seen_ms,
     }
-}
-
-/// Returns the id by which clients identify an avatar (XEP-0084, section 4.1).
-fn avatar_id(avatar: &[u8]) -> String {
-    hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, avatar))
 }
 
 /// Filters an ephemeral request down to the parts that are allowed to reach its recipient. Nothing
@@ -549,6 +546,7 @@ pub fn filter_ephemeral(
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use roost_proto::accounts::UpdateProfileRequest;
     use roost_proto::storage::command::Command;
     use roost_proto::storage::outbox_item::Content;
     use roost_proto::storage::{
@@ -711,10 +709,10 @@ mod tests {
             let set_profile = SetProfile {
                 user: "bob".to_owned(),
                 by_device: 1,
-                profile: Some(Profile {
-                    name: "Bob".to_owned(),
-                    contacts_only,
-                    ..Profile::default()
+                update: Some(UpdateProfileRequest {
+                    name: Some("Bob".to_owned()),
+                    contacts_only: Some(contacts_only),
+                    ..UpdateProfileRequest::default()
                 }),
             };
             shard.apply(vec![Command::SetProfile(set_profile)]);

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use roost_base::ids::{GROUP_PREFIX, UserRef};
 use roost_proto::peer::{ExportUser, UserExport};
-use roost_proto::storage::Number;
+use roost_proto::storage::AccessRow;
 
 use super::reader::Reader;
 use crate::rows::{self, Row as _, Scan, View as _};
@@ -24,8 +24,8 @@ pub fn export(reader: &Reader<'_>, request: &ExportUser) -> Result<UserExport, s
     export_page(reader, UserRef::new(&request.user), &request.page_token)
 }
 
-/// Returns a page of the user's bans and mutes in this shard's groups. They have no index, because
-/// they are few and exports are rare.
+/// Returns a page of the user's bans, mutes and former memberships in this shard's groups. They
+/// have no index, because exports are rare.
 pub fn export_restrictions(
     reader: &Reader<'_>,
     request: &ExportUser,
@@ -44,7 +44,7 @@ pub fn export_restrictions(
         }
         let (group, list, user) = rows::Access.decode_key(&key)?;
         if user == request.user {
-            let Number { number } = value::decode("restriction", &key, value)?;
+            let AccessRow { number, .. } = value::decode("restriction", &key, value)?;
             page.rows
                 .extend(rows::export_restriction(&group, list, number));
         }

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use prost::Message as _;
 use roost_base::ids::UserRef;
-use roost_proto::accounts::Profile;
+use roost_proto::accounts::{Avatar, Profile, UpdateProfileRequest};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{SetBlocked, SetContact, SetProfile, Subscribe};
 use roost_proto::v1::{Code, Contact, Notice, Status, Subscription, notice};
@@ -190,27 +190,45 @@ fn notices_from_other_users_leave_space_for_messages() {
 }
 
 #[test]
-fn sets_and_clears_profile() {
+fn profile_update_keeps_the_other_fields() {
     let mut shard = Shard::new();
-    let named_profile = Profile {
-        name: "Bob".into(),
-        ..Profile::default()
-    };
-    for profile in [named_profile, Profile::default()] {
+    let mut update = |update| {
         let set_profile = SetProfile {
             user: "bob".into(),
             by_device: 1,
-            profile: Some(profile.clone()),
+            update: Some(update),
         };
         assert_eq!(shard.execute(Command::SetProfile(set_profile)), Ok(false));
-        assert_eq!(
-            shard
-                .reader()
-                .get_or_default(rows::Profile, "bob".into())
-                .unwrap(),
-            profile
-        );
-    }
+        shard.reader().get(rows::Profile, "bob".into()).unwrap()
+    };
+    update(UpdateProfileRequest {
+        avatar: Some(Avatar {
+            avatar: "abc".into(),
+            avatar_type: "image/png".into(),
+        }),
+        contacts_only: Some(true),
+        ..UpdateProfileRequest::default()
+    });
+    let renamed = update(UpdateProfileRequest {
+        name: Some("Bob".into()),
+        ..UpdateProfileRequest::default()
+    });
+    let expected = Profile {
+        name: "Bob".into(),
+        avatar: "abc".into(),
+        avatar_type: "image/png".into(),
+        avatar_id: "a9993e364706816aba3e25717850c26c9cd0d89d".into(),
+        contacts_only: true,
+        ..Profile::default()
+    };
+    assert_eq!(renamed, Some(expected));
+    let cleared = update(UpdateProfileRequest {
+        name: Some(String::new()),
+        avatar: Some(Avatar::default()),
+        contacts_only: Some(false),
+        is_unlisted: None,
+    });
+    assert_eq!(cleared, None);
 }
 
 proptest! {

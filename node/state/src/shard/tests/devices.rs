@@ -196,10 +196,10 @@ fn device_self_removal_is_idempotent() {
     shard.add("bob", "laptop");
     assert_eq!(shard.effects.reattach.len(), 1);
     let remove = Command::RemoveDevice(RemoveDevice {
-        device: 0,
         user: "bob".into(),
         name: "laptop".into(),
         by_device: 2,
+        ..RemoveDevice::default()
     });
     assert_eq!(shard.execute(remove.clone()), Ok(false));
     assert_eq!(shard.effects.reattach.len(), 1);
@@ -369,8 +369,134 @@ fn removal_by_number_ignores_the_name() {
         name: "phone".into(),
         device: 2,
         by_device: 1,
+        ..RemoveDevice::default()
     };
     shard.execute(Command::RemoveDevice(remove)).unwrap();
     let devices = shard.user("bob").devices;
     assert_eq!((devices.len(), devices[0].device), (1, 1));
+}
+
+#[test]
+fn sign_out_needs_the_devices_key_hash_and_reveals_nothing() {
+    let mut shard = Shard::new();
+    let laptop = AddDevice {
+        user: "bob".into(),
+        name: "laptop".into(),
+        key_hash: vec![7; 32].into(),
+        ..AddDevice::default()
+    };
+    assert_eq!(add_device(&mut shard, laptop), Ok(2));
+    for (user, by_device, key, devices) in [
+        ("nobody", 2, 7, 2),
+        ("bob", 2, 8, 2),
+        ("bob", 1, 7, 2),
+        ("bob", 0, 7, 2),
+        ("bob", 2, 7, 1),
+        ("bob", 2, 7, 1),
+    ] {
+        let sign_out = RemoveDevice {
+            user: user.into(),
+            by_device,
+            key_hash: vec![key; 32].into(),
+            ..RemoveDevice::default()
+        };
+        assert_eq!(shard.execute(Command::RemoveDevice(sign_out)), Ok(false));
+        assert_eq!(shard.user("bob").devices.len(), devices);
+    }
+    assert_eq!(notices(&shard), [(1, "removed", "laptop".to_owned())]);
+}
+
+#[test]
+fn wiped_device_is_woken_and_outlasts_later_wipes() {
+    let mut shard = Shard::new();
+    let wipe = |shard: &mut Shard, device| {
+        shard.add("bob", "laptop");
+        let set_push = SetPushTarget {
+            user: "bob".into(),
+            by_device: device,
+            service: roost_proto::accounts::PushService::Fcm.into(),
+            token: "token".into(),
+        };
+        assert_eq!(shard.execute(Command::SetPushTarget(set_push)), Ok(false));
+        let remove = RemoveDevice {
+            user: "bob".into(),
+            device,
+            wipe: true,
+            ..RemoveDevice::default()
+        };
+        assert_eq!(shard.execute(Command::RemoveDevice(remove)), Ok(false));
+    };
+    wipe(&mut shard, 2);
+    assert_eq!(shard.effects.closed_sessions[0].2, Code::DeviceWiped);
+    shard.run_jobs();
+    let jobs = shard.all(rows::Job);
+    let [
+        (
+            _,
+            Job {
+                job: Some(job::Job::SendPush(push)),
+                ..
+            },
+        ),
+    ] = &jobs[..]
+    else {
+        panic!("expected one push for a worker, got {jobs:?}");
+    };
+    assert_eq!(push.kind(), PushKind::Silent);
+
+    (3..=300).for_each(|device| wipe(&mut shard, device));
+    assert_eq!(shard.all(rows::FormerDevice).len(), 256);
+    for device in [2, 300] {
+        assert_eq!(shard.ack("bob", device, 0), Err(Code::DeviceWiped));
+    }
+    assert_eq!(shard.execute(remove_account("bob")), Ok(false));
+    assert_eq!(shard.all(rows::Job), []);
+}
+
+fn wipe(shard: &mut Shard, user: &str, name: &str, device: u32) -> Result<bool, Code> {
+    shard.execute(Command::RemoveDevice(RemoveDevice {
+        user: user.into(),
+        name: name.into(),
+        device,
+        wipe: true,
+        ..RemoveDevice::default()
+    }))
+}
+
+#[test]
+fn wipe_succeeds_only_if_the_device_is_wiped() {
+    let mut shard = Shard::new();
+    shard.add("bob", "laptop");
+    for (name, device) in [("laptop", 0), ("laptop", 0), ("", 2)] {
+        assert_eq!(wipe(&mut shard, "bob", name, device), Ok(false));
+    }
+    shard.add("bob", "laptop");
+    for _ in 0..2 {
+        assert_eq!(shard.execute(remove_device("bob", "laptop")), Ok(false));
+    }
+    for (name, device) in [("laptop", 0), ("", 3), ("", 9)] {
+        assert_eq!(wipe(&mut shard, "bob", name, device), Err(Code::NotFound));
+    }
+    assert_eq!(wipe(&mut shard, "bob", "", 2), Ok(false));
+}
+
+#[test]
+fn replaced_device_can_be_wiped_only_by_the_same_owner() {
+    use super::sign_up::{
+        PHONE, register, registered_shard, request_pin, set_lock, with_correct_pin,
+    };
+    for (lock, outcome) in [("code", Ok(false)), ("", Err(Code::NotFound))] {
+        let mut shard = registered_shard();
+        assert_eq!(shard.execute(set_lock(1, lock, "")), Ok(false));
+        shard.advance_days(1);
+        request_pin(&mut shard, 2, 1).unwrap();
+        let mut command = with_correct_pin(2, 2);
+        command.lock_hash = lock.into();
+        assert_eq!(register(&mut shard, command), Ok(2));
+        assert_eq!(wipe(&mut shard, PHONE, "", 1), outcome);
+        assert_eq!(
+            shard.ack(PHONE, 1, 0) == Err(Code::DeviceWiped),
+            outcome.is_ok()
+        );
+    }
 }

@@ -1,20 +1,26 @@
 //! Groups: delivery, ordering and permissions.
 
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
 use prost::Message as _;
 use roost_base::ids::{ShardId, UserRef};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{GroupEdit, GroupReceipts, MarkRead, SendItem, SetBlocked, SetContact};
+use roost_proto::storage::{
+    GroupEdit, GroupReceipts, MarkRead, Send, SendItem, SetBlocked, SetContact,
+};
 use roost_proto::v1::{
-    Code, Envelope, GroupMember, GroupNotice, GroupRole, Kind, Notice, Receipt, Status, notice,
+    Code, Envelope, GroupMember, GroupNotice, GroupRole, Kind, Notice, Receipt, Reference,
+    Relation, Status, notice,
 };
 
 use crate::rows::{self, View as _};
 use crate::shard::engine::outbox::COPIES_MAX;
 use crate::shard::groups::group_receipts::count;
 use crate::shard::groups::management::NAMES_MAX;
-use crate::shard::{MEMBERS_MAX, to_group_member};
+use crate::shard::{Leap, MEMBERS_MAX, to_group_member};
 
 use crate::testing::shard_fixture::*;
 
@@ -207,6 +213,7 @@ fn first_read_mark_accepts_group_on_all_devices() {
         up_to: cursor_at(0),
         message_ref: None,
         has_other_devices: true,
+        is_private: false,
     });
     assert_eq!(shard.execute(empty_mark.clone()), Ok(false));
     assert!(
@@ -219,7 +226,7 @@ fn first_read_mark_accepts_group_on_all_devices() {
     }
     assert!(!is_message_request(&shard, "bob"));
     let mut read_notices = notices(&shard, "bob");
-    read_notices.retain(|notice| matches!(notice, notice::Notice::Read(_)));
+    read_notices.retain(|notice| matches!(notice, notice::Notice::Read(it) if !it.is_private));
     assert_eq!(read_notices.len(), 1);
 }
 
@@ -858,5 +865,192 @@ fn members_share_a_receipt_row_only_within_a_batch() {
             shard.send_one("alice", GROUP, item(1)),
             Ok(Status::Delivered)
         );
+    }
+}
+
+/// A group as a member stores it: the name, `only_admins_post`, and each member's role.
+type Replica = (String, bool, BTreeMap<String, GroupRole>);
+
+fn replica_of(shard: &Shard) -> Replica {
+    let row = shard.group(GROUP).unwrap();
+    let roles = members(shard)
+        .into_iter()
+        .map(|it| (it.user.clone(), it.role()));
+    (row.name, row.only_admins_post, roles.collect())
+}
+
+fn apply_notice((name, only_admins_post, roles): &mut Replica, change: GroupNotice) {
+    assert_eq!(change.has_new_name, change.name != *name);
+    assert_eq!(
+        change.has_new_posting_rule,
+        change.only_admins_post != *only_admins_post
+    );
+    (*name, *only_admins_post) = (change.name, change.only_admins_post);
+    roles.retain(|user, _| !change.removed.contains(user));
+    roles.extend(
+        change
+            .added
+            .into_iter()
+            .map(|user| (user, GroupRole::Member)),
+    );
+    roles.extend(change.roles.iter().map(|it| (it.user.clone(), it.role())));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// Bob never leaves. Changes overlap with the responses of the members' shards.
+    #[test]
+    fn notices_keep_a_members_copy_of_the_group_exact(
+        steps in prop::collection::vec((0..9, 0..4_usize, any::<bool>()), 1..30),
+    ) {
+        let mut shard = shard_with_group();
+        let (mut replica, seen) = (replica_of(&shard), notices(&shard, "bob").len());
+        for (step, user, flag) in steps {
+            let user = ["alice", "carol", "dave", "nobody"][user];
+            let mut roles = replica_of(&shard).2.into_iter();
+            let owner = roles.find(|it| it.1 == GroupRole::Owner).unwrap().0;
+            let role = if flag { GroupRole::Admin } else { GroupRole::Owner };
+            let rule = GroupEdit { only_admins_post: Some(flag), ..GroupEdit::default() };
+            shard.apply_one(match step {
+                0 | 1 => change(&owner, &[user], &[]),
+                2 => change(if flag { user } else { &owner }, &[], &[user]),
+                3 => set_role(&owner, user, role),
+                4 => group_command(&owner, false, user, &[], &[]),
+                5 => in_group(GROUP, &owner, Action::Edit(rule)),
+                6 if flag => remove_account(user),
+                6 => add(user, "phone"),
+                _ => {
+                    shard.relay_outbox();
+                    continue;
+                }
+            });
+        }
+        shard.drain_outbox();
+        shard.now_ms += 1_000;
+        shard.run_jobs();
+        shard.drain_outbox();
+        for notice in notices(&shard, "bob").into_iter().skip(seen) {
+            if let notice::Notice::GroupChanged(change) = notice {
+                apply_notice(&mut replica, change);
+            }
+        }
+        prop_assert_eq!(replica, replica_of(&shard));
+    }
+}
+
+fn revision(position: u64, relation: Relation, seq: u64) -> SendItem {
+    let target = Reference {
+        relation: relation.into(),
+        author: "alice".into(),
+        message_ref: cursor_at(seq),
+    };
+    SendItem {
+        relates_to: Some(Box::new(target)),
+        body: "fallback".into(),
+        ..item(position)
+    }
+}
+
+#[test]
+fn deletion_reaches_exactly_those_who_were_sent_its_message() {
+    let mut shard = shard_with_group();
+    for user in ["erin", "fay", "gus", "hal"] {
+        shard.add(user, "phone");
+    }
+    let edit = |shard: &mut Shard, add: &[&str], remove: &[&str]| {
+        assert_eq!(shard.execute(change("alice", add, remove)), Ok(false));
+        shard.drain_outbox();
+    };
+    let block = SetBlocked {
+        user: "hal".into(),
+        by_device: 1,
+        peer: "alice".into(),
+        blocked: true,
+    };
+    assert_eq!(shard.execute(Command::SetBlocked(block)), Ok(false));
+    // Erin is a member before and after the message, and Hal's shard declines only after it.
+    edit(&mut shard, &["erin"], &[]);
+    edit(&mut shard, &[], &["erin"]);
+    shard.execute(change("alice", &["hal"], &[])).unwrap();
+    let seq = shard.accept("alice", GROUP, item(1));
+    edit(
+        &mut shard,
+        &["dave", "erin", "fay"],
+        &["bob", "carol", "hal"],
+    );
+    edit(&mut shard, &["carol"], &["dave", "erin"]);
+
+    shard.accept("alice", GROUP, revision(2, Relation::Edit, seq));
+    shard.accept("alice", GROUP, revision(3, Relation::Reaction, seq));
+    let deletion_seq = shard.accept("alice", GROUP, revision(4, Relation::Deletion, seq));
+    shard.accept("alice", GROUP, revision(5, Relation::Deletion, seq));
+    shard.drain_outbox();
+    let count = |user| messages(&shard, user).len();
+    let counts = ["bob", "carol", "dave", "erin", "fay", "hal"].map(count);
+    assert_eq!(counts, [2, 4, 0, 0, 1, 0]);
+    let mut envelopes = queue(&shard, "bob");
+    envelopes.retain(|it| it.from == "alice");
+    assert!(envelopes[0].is_redacted && envelopes.iter().all(|it| it.body.is_empty()));
+    assert_eq!(envelopes[1].message_ref, cursor_at(deletion_seq));
+    assert_eq!(memberships(&shard, "bob"), []);
+
+    shard
+        .ack("bob", 1, shard.user("bob").queue.last_seq())
+        .unwrap();
+    let reported = shard
+        .outbox()
+        .into_iter()
+        .flat_map(|(_, item)| match item.content {
+            Some(Content::GroupReceipt(receipt)) => receipt.delivered,
+            _ => Vec::new(),
+        });
+    assert_eq!(Vec::from_iter(reported.map(|it| it.last)), [seq]);
+}
+
+#[test]
+fn message_resent_after_a_restore_keeps_its_order() {
+    let mut shard = shard_with_group();
+    shard.add("alice", "laptop");
+    shard.apply_leap(Leap::restore(1));
+    let lost = shard.group(GROUP).unwrap().next_seq;
+    shard.apply_leap(Leap::restore(2));
+    shard.renumber();
+    for (position, original_order, restore_count, order) in [
+        (1, lost + 5, 1, lost + 5),
+        (2, lost + 4, 1, lost + 4),
+        (3, 1, 1, lost),
+        (4, lost - 1, 2, lost - 1),
+        (5, lost + 5, 0, 0),
+        (6, u64::MAX, 1, 0),
+        (7, 0, 1, 0),
+    ] {
+        let resend = SendItem {
+            original_order,
+            restore_count,
+            ..item(position)
+        };
+        let query = SendItem {
+            status_of: cursor_at(lost),
+            ..item(position)
+        };
+        let responses = shard.send(Send {
+            from: "alice".into(),
+            device: 1,
+            to: GROUP.into(),
+            items: vec![resend, item(position), query],
+            has_other_devices: true,
+            ..Send::default()
+        });
+        assert_eq!(
+            Vec::from_iter(responses.iter().map(|it| it.order)),
+            [order; 3]
+        );
+        shard.drain_outbox();
+        for user in ["alice", "bob", "carol"] {
+            let envelope = queue(&shard, user).pop().unwrap();
+            assert_eq!((envelope.id, envelope.order), (item(position).id, order));
+            assert!(envelope.message_ref.unwrap().seq > lost + 5);
+        }
     }
 }

@@ -17,6 +17,7 @@ mod history;
 mod layers;
 mod media;
 mod non_interference;
+mod notifications;
 mod properties;
 mod pubsub;
 mod push;

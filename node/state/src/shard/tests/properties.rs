@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use roost_base::ids::{ReplicaId, ShardId, UserRef};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::*;
-use roost_proto::v1::{Code, Cursor, Kind, Receipt, Status};
+use roost_proto::v1::{Code, Cursor, Kind, Receipt, SendResponse, Status};
 
 use super::reference_model::{Device, Model};
 use crate::rows::{self, View as _};
@@ -18,6 +18,7 @@ use crate::storage::keys::StatePrefix;
 use crate::storage::memory::MemoryStore;
 use crate::storage::{Batch as WriteBatch, Store as _};
 use crate::testing::shard_fixture::*;
+use crate::time::first_ref;
 
 const USERS: [&str; 3] = ["alice", "bob", "carol"];
 const DEVICES: [&str; 4] = ["a", "b", "c", "d"];
@@ -71,12 +72,15 @@ struct MessageSpec {
     ttl_steps: u64,
     body_len: usize,
     age_steps: i64,
+    /// `after_order` and `original_order`, as offsets from the current time.
+    order_steps: [Option<i64>; 2],
 }
 
 fn message_spec() -> impl Strategy<Value = MessageSpec> {
     let position_offset = prop_oneof![12 => Just(0), 1 => Just(1), 1 => Just(-1)];
     let reused_id = prop_oneof![3 => Just(None), 1 => (0..40_usize).prop_map(Some)];
     let age_steps = prop_oneof![12 => 0..4_i64, 1 => 0..60_000_i64, 1 => -60..0_i64];
+    let order_steps = [0.3, 0.05].map(|weight| prop::option::weighted(weight, -3..4_i64));
     (
         1..4_u64,
         position_offset,
@@ -84,9 +88,18 @@ fn message_spec() -> impl Strategy<Value = MessageSpec> {
         1..12_u64,
         0..30_usize,
         age_steps,
+        order_steps,
     )
         .prop_map(
-            |(producer_id, position_offset, reused_id, ttl_steps, body_len, age_steps)| {
+            |(
+                producer_id,
+                position_offset,
+                reused_id,
+                ttl_steps,
+                body_len,
+                age_steps,
+                order_steps,
+            )| {
                 MessageSpec {
                     producer_id,
                     position_offset,
@@ -94,6 +107,7 @@ fn message_spec() -> impl Strategy<Value = MessageSpec> {
                     ttl_steps,
                     body_len,
                     age_steps,
+                    order_steps,
                 }
             },
         )
@@ -540,8 +554,14 @@ impl Fixture {
             };
             self.ids.push(id.clone());
             let age_ms = spec.age_steps * STEP_MS as i64;
+            let [after_order, original_order] = spec.order_steps.map(|steps| {
+                let time_ms = |it| self.shard.now_ms.saturating_add_signed(it * STEP_MS as i64);
+                steps.map_or(0, |it| first_ref(time_ms(it)))
+            });
             let item = SendItem {
                 id,
+                after_order,
+                original_order,
                 producer_id: spec.producer_id,
                 position: position.saturating_add_signed(spec.position_offset).max(1),
                 kind: Kind::Data.into(),
@@ -574,6 +594,7 @@ impl Fixture {
         assert_eq!(actual, expected, "{send:?}");
         for response in outcome.responses {
             if let Some(Cursor { incarnation, seq }) = response.message_ref {
+                self.check_order(from, to, &response);
                 let chat = (from.to_owned(), to.to_owned(), incarnation);
                 let message = (device, response.id);
                 let first_message = self
@@ -583,6 +604,25 @@ impl Fixture {
                 assert_eq!(*first_message, message, "message ref assigned twice");
             }
         }
+    }
+
+    /// Checks the order of a new message or a retry. An expired message may have lost its order
+    /// with its dedup entry.
+    fn check_order(&self, from: &str, to: &str, response: &SendResponse) {
+        let Cursor { incarnation, seq } = response.message_ref.unwrap();
+        let mut messages = self.model.messages.iter();
+        let (_, message) = messages
+            .find(|(key, it)| {
+                (&*key.0, key.1, &*it.from, it.ref_seq) == (to, incarnation, from, seq)
+            })
+            .unwrap();
+        let expected = if message.order == seq {
+            0
+        } else {
+            message.order
+        };
+        let is_exempt = message.has_reused_ref || message.expired && response.order == 0;
+        assert!(response.order == expected || is_exempt, "{response:?}");
     }
 
     /// Returns the number of the user's device at index `device` (99 if the device does not exist),

@@ -1,4 +1,5 @@
 //! Push notifications: which devices get them, how often, and when they are canceled.
+//! [`notifications`](super::notifications) checks that they mirror what is unread.
 
 use roost_base::ids::{DeviceId, UserId};
 use roost_proto::accounts::PushService;
@@ -27,7 +28,7 @@ fn set_push(service: PushService, token: &str) -> Command {
 }
 
 /// Returns a shard on which Bob's phone has a push token.
-fn shard_with_push_token() -> Shard {
+pub(super) fn shard_with_push_token() -> Shard {
     let mut shard = Shard::new();
     let command = set_push(PushService::Webhook, "token");
     assert_eq!(shard.execute(command), Ok(false));
@@ -72,13 +73,16 @@ fn schedule_pushes(shard: &mut Shard) {
     });
     let devices = devices.collect();
     assert_eq!(
-        shard.execute(Command::WakeDevices(WakeDevices { devices })),
+        shard.execute(Command::WakeDevices(WakeDevices {
+            devices,
+            ..WakeDevices::default()
+        })),
         Ok(false)
     );
 }
 
 /// Returns the pushes that are due for a worker to send.
-fn due_pushes(shard: &Shard) -> Vec<(JobId, SendPush)> {
+pub(super) fn due_pushes(shard: &Shard) -> Vec<(JobId, SendPush)> {
     let jobs = shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
     let jobs = jobs.into_iter().filter(|(id, job)| {
         is_external(*id, job, shard.now_ms, |user_id| {
@@ -93,7 +97,7 @@ fn due_pushes(shard: &Shard) -> Vec<(JobId, SendPush)> {
     pushes.collect()
 }
 
-fn finish_job(shard: &mut Shard, job: JobId, retry_at_ms: u64, token_is_invalid: bool) {
+pub(super) fn finish_job(shard: &mut Shard, job: JobId, retry_at_ms: u64, token_is_invalid: bool) {
     let command = Command::FinishJob(FinishJob {
         job: Some(job),
         retry_at_ms,
@@ -156,6 +160,7 @@ fn recipient_decides_with_the_chat_state() {
         };
         assert_eq!(shard.send_one(ALICE, "bob", item), Ok(Status::Accepted));
         schedule_pushes(shard);
+        shard.now_ms += 3_000;
         let kind = due_pushes(shard).pop().map(|(id, wake)| {
             finish_job(shard, id, 0, false);
             wake.kind()
@@ -377,34 +382,6 @@ fn undeliverable_push_expires() {
     };
     assert_eq!(shard.send_one(ALICE, "bob", message), Ok(Status::Accepted));
     assert_eq!(shard.effects.push_candidates.len(), 1);
-}
-
-/// An alert needs a message that the app will still show as new when the alert is sent.
-#[test]
-fn alert_is_withdrawn_with_its_message() {
-    let ends: [fn(&mut Shard); 3] = [
-        |shard| set_chat_with_alice(shard, true),
-        |shard| shard.now_ms += TTL_MS,
-        |shard| {
-            let seq = shard.user("bob").queue.next_seq - 1;
-            shard.ack("bob", 2, seq).unwrap();
-            shard.execute(read("bob", 2, ALICE, seq)).unwrap();
-        },
-    ];
-    for (index, end) in ends.into_iter().enumerate() {
-        for has_other_chat in [false, true] {
-            let mut shard = shard_with_push_token();
-            shard.add("bob", "desktop");
-            if has_other_chat {
-                send_to_bob_as(&mut shard, "carol");
-            }
-            send_to_bob(&mut shard, 1, false);
-            schedule_pushes(&mut shard);
-            end(&mut shard);
-            let is_pending = has_other_chat && index != 1;
-            assert_eq!(due_pushes(&shard).len(), usize::from(is_pending), "{index}");
-        }
-    }
 }
 
 #[test]

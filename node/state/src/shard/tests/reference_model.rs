@@ -155,6 +155,9 @@ pub(crate) struct Message {
     pub(crate) from: String,
     /// The seq of the ref, which is all that the sender learns.
     pub(crate) ref_seq: u64,
+    pub(crate) order: u64,
+    /// Whether the recipient was erased and created again in this millisecond, so refs restart.
+    pub(crate) has_reused_ref: bool,
     device: u32,
     id: String,
     sent_at_ms: u64,
@@ -324,9 +327,12 @@ impl Model {
         user.queue.insert(user.next_seq);
         user.next_seq += 1;
         user.due_ms = Some(user.due_ms.unwrap_or(u64::MAX).min(expires_ms));
+        let ref_seq = (now_ms * REFS_PER_MS).max(self.last_ref(entry_ref.clone(), from) + 1);
         let message = Message {
             from: from.to_owned(),
-            ref_seq: (now_ms * REFS_PER_MS).max(self.last_ref(entry_ref.clone(), from) + 1),
+            ref_seq,
+            order: self.next_order(from, device, to, item, ref_seq),
+            has_reused_ref: self.users[to].predecessor.is_some_and(|it| it.0 == now_ms),
             device,
             id: item.id.clone(),
             sent_at_ms: item.sent_at_ms,
@@ -338,6 +344,22 @@ impl Model {
         };
         self.messages.insert(entry_ref.clone(), message);
         Ok(entry_ref)
+    }
+
+    /// Returns the lowest order, from the ref on, that follows all that the device has seen or sent.
+    fn next_order(&self, from: &str, device: u32, to: &str, item: &SendItem, ref_seq: u64) -> u64 {
+        let messages = self.messages.iter();
+        let sent =
+            messages.filter(|(key, it)| (&*key.0, &*it.from, it.device) == (to, from, device));
+        let seen = match item.after_order {
+            0 => item.sent_at_ms * REFS_PER_MS - 1,
+            order => order,
+        };
+        let order = ref_seq.max(sent.map(|(_, it)| it.order).fold(seen, u64::max) + 1);
+        match item.original_order {
+            0 => order,
+            original => original.min(order),
+        }
     }
 
     /// Returns the error code if a sender's message of size `bytes` does not fit in a queue, or

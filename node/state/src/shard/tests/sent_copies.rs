@@ -188,7 +188,60 @@ fn read_on_phone(shard: &mut Shard, seq: u64) -> Result<bool, Code> {
         up_to: cursor_at(seq),
         message_ref: cursor_at(ref_at(seq)),
         has_other_devices: true,
+        is_private: false,
     }))
+}
+
+/// Unread counts must agree for a message request, the account's notices, and a group that the user
+/// has left.
+#[test]
+fn private_read_mark_reaches_only_the_other_devices() {
+    for (from, is_private) in [("bob", true), ("", true), (GROUP, false)] {
+        let mut shard = shard_with_laptop();
+        shard.accept("bob", "alice", item(1));
+        shard.ack("alice", PHONE.0, 1).unwrap();
+        let receipts = pending_receipts(&shard);
+        let mark = Command::MarkRead(MarkRead {
+            user: "alice".into(),
+            device: PHONE.0,
+            from: from.into(),
+            up_to: cursor_at(1),
+            message_ref: cursor_at(ref_at(1)),
+            has_other_devices: true,
+            is_private,
+        });
+        for _ in 0..2 {
+            assert_eq!(shard.execute(mark.clone()), Ok(false));
+        }
+        assert_eq!(pending_receipts(&shard), receipts);
+        assert_eq!(shard.all(rows::ReadMark), []);
+        assert_eq!(visible_seqs(&shard, PHONE).0, [1]);
+        assert_eq!(visible_seqs(&shard, LAPTOP).0, [1, 2]);
+        let body = shard.all(rows::Entry).remove(1).1.envelope.unwrap().body;
+        let expected = notice::Notice::Read(ReadNotice {
+            from: from.into(),
+            up_to: cursor_at(1),
+            is_private: true,
+        });
+        assert_eq!(Notice::decode(body).unwrap().notice, Some(expected));
+    }
+}
+
+#[test]
+fn copy_and_entry_have_the_order_of_the_response() {
+    let mut shard = shard_with_laptop();
+    let message = SendItem {
+        after_order: ref_at(500),
+        ..item(1)
+    };
+    assert_eq!(
+        send_with_copy(&mut shard, "bob", message),
+        Ok(Status::Accepted)
+    );
+    shard.drain_outbox();
+    let entries = shard.all(rows::Entry).into_iter();
+    let orders = Vec::from_iter(entries.map(|(_, entry)| entry.envelope.unwrap().order));
+    assert_eq!(orders, [ref_at(501); 2]);
 }
 
 #[test]
@@ -212,6 +265,7 @@ fn advancing_read_mark_notifies_other_devices_once() {
         .unwrap();
     let body = slice.entries[0].1.envelope.clone().unwrap().body;
     let expected = notice::Notice::Read(ReadNotice {
+        is_private: false,
         from: "bob".into(),
         up_to: cursor_at(1),
     });

@@ -447,8 +447,8 @@ fn registration_after_long_inactivity_resets_account() {
         let user = PHONE.to_owned();
         let by_device = 1;
         let [contact, blocked] = ["alice", "bob"].map(str::to_owned);
-        let profile = roost_proto::accounts::Profile {
-            name: "Ann".to_owned(),
+        let profile = roost_proto::accounts::UpdateProfileRequest {
+            name: Some("Ann".to_owned()),
             ..Default::default()
         };
         for command in [
@@ -467,13 +467,21 @@ fn registration_after_long_inactivity_resets_account() {
             Command::SetProfile(SetProfile {
                 user: user.clone(),
                 by_device,
-                profile: Some(profile),
+                update: Some(profile),
             }),
             create_group(GROUP, "alice", &[&user]),
         ] {
             assert_eq!(shard.execute(command), Ok(false));
             shard.relay_outbox();
         }
+        shard.add(PHONE, "lost");
+        let wipe = RemoveDevice {
+            user: user.clone(),
+            name: "lost".into(),
+            wipe: true,
+            ..RemoveDevice::default()
+        };
+        assert_eq!(shard.execute(Command::RemoveDevice(wipe)), Ok(false));
         shard.advance_days(days);
         let late_item = SendItem {
             sent_at_ms: shard.now_ms,
@@ -484,7 +492,7 @@ fn registration_after_long_inactivity_resets_account() {
             Ok(Status::Accepted)
         );
         assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
-        assert_eq!(register(&mut shard, with_correct_pin(1, 9)), Ok(2));
+        assert_eq!(register(&mut shard, with_correct_pin(1, 9)), Ok(3));
 
         let reader = shard.reader();
         let is_retained = [
@@ -506,12 +514,9 @@ fn registration_after_long_inactivity_resets_account() {
         let user = shard.user(PHONE);
         assert_eq!((user.devices.len(), user.suspended), (1, false));
         assert_eq!(user.incarnation, 1 + u64::from(is_reset));
-        let former_device = shard
-            .reader()
-            .former_device(PHONE.into(), 1)
-            .unwrap()
-            .unwrap();
-        assert_eq!(former_device.reason(), Code::RegisteredElsewhere);
+        let former_devices = shard.all(rows::FormerDevice).into_iter();
+        let reasons = Vec::from_iter(former_devices.map(|(_, row)| row.reason()));
+        assert_eq!(reasons, [Code::RegisteredElsewhere, Code::DeviceWiped]);
         shard.relay_outbox();
         let members = shard.reader().group("group.friends".into()).unwrap().1;
         assert_eq!(members.len(), 2 - usize::from(is_reset));

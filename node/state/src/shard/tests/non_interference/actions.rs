@@ -4,7 +4,7 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use roost_base::ids::{UserId, UserRef};
-use roost_proto::accounts::{Profile, PushService};
+use roost_proto::accounts::{PushService, UpdateProfileRequest};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outcome::Outcome;
 use roost_proto::storage::*;
@@ -17,6 +17,7 @@ use super::histories::VICTIM;
 use super::world::{Name, Sent, World};
 use crate::shard::lookup_hash;
 use crate::testing::shard_fixture::{DAY_MS, ack, in_group};
+use crate::time::first_ref;
 
 /// Topic names, from the widest access to the narrowest.
 pub(super) const TOPICS: [&str; 3] = ["public", "contacts", "owner"];
@@ -35,6 +36,8 @@ pub(super) enum Action {
     Sync,
     /// Syncs, and marks the chat as read.
     Read,
+    /// Sets a private read mark for everything that the first device has acknowledged.
+    ReadPrivately,
     /// Sets a read mark at a guessed ref.
     GuessRead,
     /// Queries the status of the user's messages, and of guessed ones.
@@ -109,6 +112,7 @@ impl World {
             ttl_ms: pick(rng, &TTLS_MS),
             urgent: rng.random_ratio(1, 8),
             is_hidden: action == Action::PostHidden,
+            after_order: pick(rng, &[0, 0, first_ref(self.shard.now_ms + 1_000)]),
             ..SendItem::default()
         };
         if action == Action::PostFile {
@@ -285,6 +289,7 @@ impl World {
             up_to: Some(session.cursor(seq)),
             message_ref: Some(message_ref),
             has_other_devices: session.devices.len() > 1,
+            is_private: false,
         };
         self.request(user, "read mark", Command::MarkRead(read));
     }
@@ -304,6 +309,12 @@ impl World {
             // The first device stays, because public actions use it.
             Action::RemoveDevice => Command::RemoveDevice(RemoveDevice {
                 user, by_device, name, device: session.devices.get(1).copied().unwrap_or(0),
+                wipe: rng.random(), ..RemoveDevice::default()
+            }),
+            Action::ReadPrivately => Command::MarkRead(MarkRead {
+                up_to: Some(session.cursor(self.cursor_seq(session.user, by_device))),
+                message_ref: self.received.get(&(session.user, peer.clone())).map(|it| it.1),
+                user, device: by_device, from: peer, has_other_devices: true, is_private: true,
             }),
             Action::GoOffline => Command::TouchDevice(TouchDevice {
                 user, device: by_device, went_offline: true, push_job: None,
@@ -335,11 +346,11 @@ impl World {
                 Command::ChargeLookups(ChargeLookups { user, recipient_hashes, force: false })
             }
             Action::ShowProfile | Action::HideProfile => {
-                let is_hidden = action == Action::HideProfile;
-                let profile = Some(Profile {
-                    name, contacts_only: is_hidden, is_unlisted: is_hidden, ..Profile::default()
+                let is_hidden = Some(action == Action::HideProfile);
+                let update = Some(UpdateProfileRequest {
+                    name: Some(name), contacts_only: is_hidden, is_unlisted: is_hidden, avatar: None
                 });
-                Command::SetProfile(SetProfile { user, by_device, profile })
+                Command::SetProfile(SetProfile { user, by_device, update })
             }
             Action::Publish(access) => Command::Publish(Publish {
                 user, by_device, item: name.clone(), payload: name,

@@ -288,7 +288,7 @@ impl Run {
                 0..3 => self.private(friends, &messages, &[VICTIM]),
                 3 => self.private(&[ANN, BEN], &messages, groups),
                 4 | 5 => self.private(&[VICTIM], &messages, &chats),
-                6 | 7 => self.private(&[VICTIM], &[Sync, Read], &chats),
+                6 | 7 => self.private(&[VICTIM], &[Sync, Read, ReadPrivately], &chats),
                 8 => self.private(friends, &[Sync, Read, REQUEST, APPROVE], &[VICTIM]),
                 9 => self.private(&[ANN], &changes, groups),
                 _ => self.private(&[VICTIM], &SETTINGS, friends),

@@ -177,7 +177,9 @@ fn requests(user: Name) -> Vec<Request> {
         }),
     ];
     for peer in USERS.into_iter().chain(GROUPS) {
-        requests.push(Request::ReadProfile(ReadProfile { user: peer.into(), requester: me() }));
+        requests.push(Request::ReadProfile(ReadProfile {
+            user: peer.into(), requester: me(), omits_avatar: false,
+        }));
         requests.extend([Vec::new(), TOPICS.map(str::to_owned).to_vec()].map(|topics| {
             Request::ReadPublishedItems(ReadPublishedItems {
                 user: peer.into(), requester: me(), topics, with_profile: true, ..Default::default()

@@ -134,7 +134,10 @@ impl World {
         let mut commands = Vec::new();
         if !self.push_candidates.is_empty() {
             let devices = std::mem::take(&mut self.push_candidates);
-            commands.push(Command::WakeDevices(WakeDevices { devices }));
+            commands.push(Command::WakeDevices(WakeDevices {
+                devices,
+                ..WakeDevices::default()
+            }));
         }
         for outbox in [ShardId(0).receipt_outbox(), ShardId(0).copy_outbox()] {
             let rows = self.shard.outbox_of(outbox);
