@@ -50,8 +50,8 @@ pub(super) fn add(alerts: &mut Vec<Alert>, alert: Alert) {
     }
 }
 
-/// Applies a change to a chat's alerts. Returns the seqs of the entries that it may affect, from the
-/// first to the last.
+/// Applies a change to a chat's alerts. Returns the seqs of the entries that it may affect, from
+/// the first to the last.
 pub(super) fn apply(alerts: &mut Vec<Alert>, chat_hash: u64, change: Change) -> Option<(u64, u64)> {
     let mut affected = None;
     alerts.retain_mut(|alert| {

@@ -338,8 +338,8 @@ pub(super) fn has_silent_priority(user: &User, device: &Device) -> bool {
     user.is_pending(device, device.silent.as_ref().and_then(|it| it.accepted))
 }
 
-/// Clears the alerts and calls of a device that has reconnected, so that the next message can wake it
-/// again.
+/// Clears the alerts and calls of a device that has reconnected, so that the next message can wake
+/// it again.
 pub(crate) fn reset(ctx: &mut Context<'_>, device: &mut Device) {
     timers::cancel(ctx, &mut device.push_job);
     device.next_urgent_push_ms = 0;

@@ -38,8 +38,8 @@ const URGENT_INTERVAL_MS: u64 = 20 * 1000;
 const READ_GRACE_MS: u64 = 5 * 1000;
 /// Delay of a silent push, in which further changes join it.
 const SILENT_DELAY_MS: u64 = 3 * 1000;
-/// Sustained interval between silent pushes to a device. Apple allows two or three per hour. Further
-/// ones are combined and sent late.
+/// Sustained interval between silent pushes to a device. Apple allows two or three per hour.
+/// Further ones are combined and sent late.
 const SILENT_INTERVAL_MS: u64 = 20 * 60 * 1000;
 /// Maximum burst of silent pushes to a device. A stranger can cause one only while none of it is
 /// used.

@@ -48,7 +48,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::PostData),
         6 => (select(&[Relation::Edit, Relation::Deletion]), 0..3_usize)
             .prop_map(|(relation, index)| Step::Revise(relation, index)),
-        4 => (0..2_usize, any::<bool>()).prop_map(|(kept, is_private)| Step::Read(kept, is_private)),
+        4 => (0..2_usize, any::<bool>())
+            .prop_map(|(kept, is_private)| Step::Read(kept, is_private)),
         1 => (0..2_usize).prop_map(Step::Clear),
         1 => prop::bool::weighted(0.3).prop_map(Step::Mute),
         1 => Just(Step::Block),

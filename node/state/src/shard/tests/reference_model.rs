@@ -346,7 +346,7 @@ impl Model {
         Ok(entry_ref)
     }
 
-    /// Returns the lowest order, from the ref on, that follows all that the device has seen or sent.
+    /// Returns the lowest order, from the ref on, that follows all the device has seen or sent.
     fn next_order(&self, from: &str, device: u32, to: &str, item: &SendItem, ref_seq: u64) -> u64 {
         let messages = self.messages.iter();
         let sent =
