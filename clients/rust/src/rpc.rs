@@ -20,6 +20,8 @@ use crate::transport::Proxy;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a whole response, which may be large and the link slow.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Replaces `RESPONSE_TIMEOUT` for the download of an avatar. It suffices at about 1 KB/s.
+const AVATAR_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of passes over all servers before the call fails, unless `TOTAL_TIMEOUT` elapses first.
 const ROUNDS: usize = 3;
 /// Overall deadline for starting new attempts. An attempt that is already in progress keeps its own
@@ -93,6 +95,7 @@ pub struct RpcClient {
     servers: ServerList,
     trust: Trust,
     authorization: Option<MetadataValue<Ascii>>,
+    response_timeout: Duration,
 }
 
 impl RpcClient {
@@ -100,6 +103,7 @@ impl RpcClient {
     pub fn new(servers: &[String]) -> Result<Self, ServerListError> {
         Ok(Self {
             servers: ServerList::new(servers)?,
+            response_timeout: RESPONSE_TIMEOUT,
             trust: Trust::System,
             authorization: None,
         })
@@ -151,6 +155,15 @@ impl RpcClient {
                 root_cause(&error)
             ))
         })
+    }
+
+    /// Returns a client that waits long enough to download an avatar on a slow link.
+    #[must_use]
+    pub fn for_avatar(&self) -> Self {
+        Self {
+            response_timeout: AVATAR_TIMEOUT,
+            ..self.clone()
+        }
     }
 
     /// Makes a call, and retries if it is rate limited with a short retry-after delay. `new_client`
@@ -213,7 +226,7 @@ impl RpcClient {
                 }
             };
             let response = call(new_client(channel), self.request(message.clone()));
-            let Ok(response) = timeout(RESPONSE_TIMEOUT, response).await else {
+            let Ok(response) = timeout(self.response_timeout, response).await else {
                 last_error = RpcError::unavailable(format!("{server} did not respond in time"));
                 continue;
             };

@@ -119,12 +119,16 @@ async function fetchWithTimeout(
 ): Promise<Response> {
   const timeout = new AbortController()
   let timer: ReturnType<typeof setTimeout> | undefined
-  const restartTimer = (): void => {
+  const restartTimer = (extraMs = 0): void => {
     clearTimeout(timer)
-    timer = setTimeout(() => timeout.abort(new Error('the request timed out')), REQUEST_TIMEOUT_MS)
+    timer = setTimeout(
+      () => timeout.abort(new Error('the request timed out')),
+      REQUEST_TIMEOUT_MS + extraMs,
+    )
   }
   try {
-    restartTimer()
+    // The progress of a request is unknown, so allow a second for each whole KiB, as in an avatar.
+    restartTimer(1_000 * (((init?.body as Uint8Array | undefined)?.length ?? 0) >> 10))
     const response = await fetch(url, {
       ...init,
       signal: AbortSignal.any([timeout.signal, signal]),

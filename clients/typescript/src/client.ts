@@ -230,10 +230,11 @@ export class Roost {
   }
 
   /**
-   * Requests the removal of the device with this number. Succeeds if there is none.
+   * Requests the removal of the device with this number. Without `wipe`, it succeeds if there is none.
    *
    * @param wipe Makes that device delete its chats as soon as it learns of its removal. Use it for
    *   a lost or shared computer.
+   * @throws `ServerError` with `NOT_FOUND` if `wipe` is set, but the device was removed without it.
    */
   removeDevice(number: number, wipe = false): Promise<void> {
     return account.removeDevice(this.context, number, wipe)
@@ -258,7 +259,7 @@ export class Roost {
    * @param isArchived Returns only the archived chats, or only the others.
    */
   getChats(limit = Infinity, after?: string, isArchived?: boolean): Promise<Chat[]> {
-    return chats.getChats(this.context, limit, after, isArchived)
+    return chats.getChats(this.context, limit, after ?? undefined, isArchived ?? undefined)
   }
 
   /** Returns the chat with a user or group, which is empty if nothing is stored yet. */
@@ -266,7 +267,7 @@ export class Roost {
     return this.context.view((views) => views.chat(id))
   }
 
-  /** Returns the number of unread messages in the chats that are not muted. */
+  /** Returns the number of unread messages in the chats that are not muted, without `SYSTEM_CHAT`. */
   getUnreadCount(): Promise<number> {
     return notifications.getUnreadCount(this.context)
   }
@@ -287,8 +288,8 @@ export class Roost {
   }
 
   /**
-   * Deletes all messages of a chat on all of the user's devices, and withdraws the unsent ones.
-   * Messages that this device has not received yet are kept.
+   * Deletes all messages of a chat on all of the user's devices, and withdraws the queued ones
+   * like `deleteLocally`. Messages that this device has not received yet are kept.
    */
   clearChat(chat: string): Promise<void> {
     return chats.emptyChat(this.context, chat, false)
@@ -407,7 +408,8 @@ export class Roost {
 
   /**
    * Deletes a message on this device only. A queued message is withdrawn: it is never sent, or is
-   * deleted for everyone if the server turns out to have it.
+   * deleted for everyone if the server turns out to have it. Deleting an unread message marks its
+   * chat as read.
    */
   deleteLocally(message: MessageKey): Promise<void> {
     return messages.deleteLocally(this.context, message)
@@ -523,7 +525,7 @@ export class Roost {
    * owner.
    *
    * @throws `ServerError` with `FORBIDDEN`, `NOT_FOUND` or `INVALID`.
-   * @throws `InvalidError` if the avatar is too large.
+   * @throws `InvalidError` if the avatar is too large or not a still image.
    */
   changeGroup(group: string, patch: GroupPatch): Promise<void> {
     return groups.changeGroup(this.context, group, patch)
@@ -574,7 +576,7 @@ export class Roost {
   /**
    * Requests changes to the user's own profile.
    *
-   * @throws `InvalidError` if the avatar is too large.
+   * @throws `InvalidError` if the avatar is too large or not a still image.
    * @throws `ServerError` with `INVALID` if the name is too long.
    */
   setProfile(patch: ProfilePatch): Promise<void> {

@@ -387,7 +387,7 @@ test('a redelivered message is shown once, and both of its refs resolve', async 
   assert.equal(queuePosition?.seq, Number(JUMP + 1n))
   assert.deepEqual(
     [reactions, current?.seq, (await scenario.roost.getChat(BOB)).unread],
-    [{ [BOB]: '👍' }, Number(REF_BASE + JUMP + 1n), 4],
+    [{ [BOB]: '👍' }, Number(REF_BASE + JUMP + 1n), 3],
   )
 })
 

@@ -214,6 +214,12 @@ test('a file has the type that its bytes show', async (test, server) => {
   }
 })
 
+test('an avatar that other devices would discard is refused', async (test, server) => {
+  const roost = await server.open(test, await signedUpStore())
+  const avatar = { bytes: png(2_000, 2_000), mimeType: 'image/png' }
+  await assert.rejects(roost.setProfile({ avatar }), InvalidError)
+})
+
 test('a message alerts once, and stays away once it is gone', async (test, server) => {
   const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()

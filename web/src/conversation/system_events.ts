@@ -31,7 +31,9 @@ export function useSystemEventText(message: Message): string | undefined {
 }
 
 const usersIn = ({ author, content }: Message): string[] =>
-  content.type === 'groupChanged' ? [author, ...content.added, ...content.removed] : []
+  content.type === 'groupChanged'
+    ? [author, ...content.added, ...content.removed, ...content.roles.map(({ user }) => user)]
+    : []
 
 async function systemEventText(roost: Roost, { author: by, content }: Message): Promise<string> {
   if (content.type === 'gap') return content.isRollback ? strings.rollback : strings.gap
@@ -55,6 +57,9 @@ async function systemEventText(roost: Roost, { author: by, content }: Message): 
   if (removed.length > 0) return strings.removed(author, await listNames(removed))
   if (others.length > 0) return strings.added(author, await listNames(others))
   if (added.length > 0) return strings.joined(author)
+  const [member] = content.roles
+  if (member) return strings.changedRole[member.role](author, await nameOf(member.user))
+  if (content.hasNewAvatar) return strings.changedGroupPhoto(author)
   if (onlyAdminsPost !== undefined)
     return onlyAdminsPost ? strings.restrictedPosts(author) : strings.allowedPosts(author)
   return title ? strings.renamedGroup(author, title) : strings.changedGroup(author)

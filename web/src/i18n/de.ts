@@ -210,6 +210,12 @@ export const de: Strings = {
   unnamedGroup: 'Gruppe',
   notInGroup: 'du bist nicht in dieser Gruppe',
   noSuchChat: 'diese Person oder Gruppe gibt es nicht',
+  changedRole: {
+    member: (by, user) => `${subjectWithHaben(by)} ${accusative(user)} zum Mitglied herabgestuft`,
+    admin: (by, user) => `${subjectWithHaben(by)} ${accusative(user)} zum Admin gemacht`,
+    owner: (by, user) => `${subjectWithHaben(by)} ${accusative(user)} zum Inhaber gemacht`,
+  },
+  changedGroupPhoto: (by) => `${subjectWithHaben(by)} das Gruppenbild geändert`,
   changedGroup: (by) => `${subjectWithHaben(by)} die Gruppe geändert`,
   chatInfo: 'Über den Chat',
   aboutAccount: 'Über dein Konto',

@@ -206,6 +206,12 @@ export const en = {
   unnamedGroup: 'Group',
   notInGroup: 'you are not in this group',
   noSuchChat: 'this person or group does not exist',
+  changedRole: {
+    member: (by: string, user: string) => `${by} made ${objectCase(user)} an ordinary member`,
+    admin: (by: string, user: string) => `${by} made ${objectCase(user)} an admin`,
+    owner: (by: string, user: string) => `${by} made ${objectCase(user)} an owner`,
+  },
+  changedGroupPhoto: (by: string) => `${by} changed the group photo`,
   changedGroup: (by: string) => `${by} updated the group`,
   chatInfo: 'Chat info',
   aboutAccount: 'Account activity',

@@ -293,10 +293,14 @@ impl Roost {
             .await
     }
 
-    /// Removes the device with this number from the account. Succeeds if there is none.
+    /// Removes the device with this number from the account. Without `wipe`, it succeeds if there
+    /// is none.
     ///
     /// With `wipe`, that device deletes all its data as soon as it connects. Use it for one that is
     /// lost or shared. Otherwise, it keeps its chats.
+    ///
+    /// # Errors
+    /// `Server` with `NOT_FOUND` if `wipe` is set, but the device was removed without it.
     pub async fn remove_device(&self, number: u32, wipe: Option<bool>) -> Result<()> {
         let request = wire::RemoveDeviceRequest {
             device: number,

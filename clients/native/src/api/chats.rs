@@ -228,11 +228,12 @@ impl Roost {
     }
 
     /// Deletes a message on this device only. A queued message is withdrawn: it is never sent, or
-    /// is deleted for everyone if the server turns out to have it.
+    /// is deleted for everyone if the server turns out to have it. Deleting an unread message marks
+    /// its chat as read.
     pub async fn delete_locally(&self, message: Message) -> Result<()> {
         self.write(move |tx| {
             tx.message(&message.chat, message.local_id)?
-                .map_or(Ok(()), |message| tx.delete_locally(&message))
+                .map_or(Ok(()), |message| tx.read_and_delete(&message))
         })
         .await
     }

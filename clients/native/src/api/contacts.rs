@@ -36,7 +36,8 @@ impl Roost {
     /// Changes the user's own profile.
     ///
     /// # Errors
-    /// `Invalid` if the avatar is too large; `Server` with `INVALID` if the name is too long.
+    /// `Invalid` if the avatar is too large or not a still image; `Server` with `INVALID` if the
+    /// name is too long.
     pub async fn set_profile(&self, patch: ProfilePatch) -> Result<()> {
         patch.avatar.iter().try_for_each(Avatar::validate)?;
         let request = wire::UpdateProfileRequest {

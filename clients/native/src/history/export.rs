@@ -153,12 +153,16 @@ fn archived_message(message: Message) -> Option<wire::Message> {
             mute_ends_ms,
             added,
             removed,
+            roles,
+            has_new_avatar,
         } => Some(message::Content::GroupChange(wire::GroupChange {
             name,
             only_admins_post,
             mute_ends_ms: mute_ends_ms.map(i64::unsigned_abs),
             added,
             removed,
+            roles: roles.into_iter().map(Into::into).collect(),
+            has_new_avatar,
         })),
         Content::Redacted
         | Content::Unsupported

@@ -249,6 +249,8 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
             mute_ends_ms,
             added,
             removed,
+            roles,
+            has_new_avatar,
         })) => {
             archived.message_ref = None;
             (
@@ -258,6 +260,8 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
                     mute_ends_ms: mute_ends_ms.map(clamp),
                     added,
                     removed,
+                    roles: roles.into_iter().map(Into::into).collect(),
+                    has_new_avatar,
                 },
                 String::new(),
             )

@@ -169,6 +169,15 @@ impl Transaction<'_> {
         Ok(messages)
     }
 
+    /// Deletes a message that the user has chosen. Unless it is read first, the other devices would
+    /// keep it unread, with no way for this one to tell them.
+    pub(crate) fn read_and_delete(&self, message: &Message) -> Result<()> {
+        if message.is_unread {
+            self.mark_read(&message.chat)?;
+        }
+        self.delete_locally(message)
+    }
+
     /// Deletes a message on this device only. A queued message is withdrawn.
     pub(crate) fn delete_locally(&self, message: &Message) -> Result<()> {
         let Message { chat, local_id, .. } = message;

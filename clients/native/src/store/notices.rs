@@ -150,6 +150,8 @@ impl Transaction<'_> {
             mute_ends_ms: notice.mute_ends_ms.map(clamp),
             added,
             removed,
+            roles: notice.roles.into_iter().map(Into::into).collect(),
+            has_new_avatar: notice.has_new_avatar,
         };
         (message.chat, message.author) = (group, by);
         if let Some(group_ref) = group_ref {

@@ -17,12 +17,12 @@ impl Transaction<'_> {
     pub(crate) fn notifications(&self) -> Result<Vec<ChatNotification>> {
         const ALERTING: &str = "WHERE NOT is_muted AND id != ?
             AND id IN (SELECT chat FROM messages INDEXED BY unread WHERE is_unread)";
+        let mut chats = self.select_chats(ALERTING, [SYSTEM_CHAT])?;
+        chats.sort_by_key(|chat| Reverse(chat.timestamp_ms));
         let mut notifications = Vec::new();
-        for chat in self.select_chats(ALERTING, [SYSTEM_CHAT])? {
+        for chat in chats {
             notifications.extend(self.notification(chat)?);
         }
-        notifications
-            .sort_by_key(|it| Reverse(it.messages.iter().map(|it| it.message.local_id).max()));
         Ok(notifications)
     }
 

@@ -81,14 +81,14 @@ impl Transaction<'_> {
         if new == old {
             return Ok(());
         }
-        self.mark_profile_changed(id)?;
+        self.mark_profile_changed(id);
         if is_group(id) && new.name != old.name {
             self.changes.borrow_mut().groups.insert(id.to_owned());
         }
         let (old_name, name) = (trusted_name(&old), trusted_name(&new));
         if name != old_name {
             for (namesake,) in self.rows::<(String,)>(NAMESAKES, (&old_name, &name))? {
-                self.mark_profile_changed(&namesake)?;
+                self.mark_profile_changed(&namesake);
             }
         }
         if new.is_contact && !old.is_contact {
@@ -117,7 +117,7 @@ impl Transaction<'_> {
     pub(crate) fn store_avatar(&self, id: &str, avatar_id: &str, bytes: &[u8]) -> Result<()> {
         const SQL: &str = "REPLACE INTO avatars VALUES (?1, ?2, ?2, ?3)";
         self.execute(SQL, (id, avatar_id, safe_thumbnail(bytes)))?;
-        self.mark_profile_changed(id)?;
+        self.mark_profile_changed(id);
         self.finish_fetch(Kind::Avatar, id)
     }
 
@@ -224,12 +224,10 @@ impl Transaction<'_> {
             || self.exists(SQL, (trusted_name(profile), id))?)
     }
 
-    fn mark_profile_changed(&self, id: &str) -> Result<()> {
+    fn mark_profile_changed(&self, id: &str) {
         self.changes.borrow_mut().profiles.insert(id.to_owned());
-        if self.exists("SELECT 1 FROM chats WHERE id = ?", [id])? {
-            self.mark_changed(id);
-        }
-        Ok(())
+        // Even an empty chat shows the profile.
+        self.mark_changed(id);
     }
 }
 

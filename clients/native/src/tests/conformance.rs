@@ -315,7 +315,7 @@ impl Model {
                     )
                 });
             }
-            ["delete-locally", number] => store.run(|tx| tx.delete_locally(message(number))),
+            ["delete-locally", number] => store.run(|tx| tx.read_and_delete(message(number))),
             ["resend", number] => store.run(|tx| tx.resend(message(number))),
             ["clear"] => assert!(store.run(|tx| tx.clear_chat_step(chat, i64::MAX - 1))),
             ["read"] => store.run(|tx| tx.mark_read(chat)),

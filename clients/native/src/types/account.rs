@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::base64_bytes;
+use crate::body::safe_thumbnail;
 use crate::{Error, Result};
 
 /// This device's account.
@@ -87,7 +88,8 @@ pub enum PushService {
 /// An avatar to upload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Avatar {
-    /// A still image of at most 64 KiB. Empty removes the avatar.
+    /// A still JPEG, PNG or WebP image of at most 64 KiB and 1,024 × 1,024 pixels. Empty removes
+    /// the avatar.
     #[serde(with = "base64_bytes")]
     pub bytes: Vec<u8>,
     /// The media type, such as `image/jpeg`.
@@ -101,7 +103,8 @@ pub struct ProfilePatch {
     pub name: Option<String>,
     /// The avatar.
     pub avatar: Option<Avatar>,
-    /// Whether only contacts can see the profile.
+    /// Whether the profile is visible only to the users in the contact list. `set_contact_name`
+    /// adds a user to it; chatting with them does not.
     pub contacts_only: Option<bool>,
     /// Whether the user is hidden from `find_contacts`.
     pub is_unlisted: Option<bool>,
@@ -182,6 +185,12 @@ impl Avatar {
     pub(crate) fn validate(&self) -> Result<()> {
         if self.bytes.len() > Self::BYTES_MAX {
             return Err(Error::invalid("an avatar must not exceed 64 KiB"));
+        }
+        // Other devices would discard it.
+        if safe_thumbnail(&self.bytes).len() != self.bytes.len() {
+            return Err(Error::invalid(
+                "an avatar must be a still JPEG, PNG or WebP image of at most 1,024 × 1,024 pixels",
+            ));
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use roost_api::v1;
 use serde::{Deserialize, Serialize};
 
-use super::base64_bytes;
+use super::{GroupMember, base64_bytes};
 
 /// A stored message or system event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,6 +155,10 @@ pub enum Content {
         added: Vec<String>,
         /// Former members.
         removed: Vec<String>,
+        /// The members whose role has changed.
+        roles: Vec<GroupMember>,
+        /// Whether the group's avatar has changed.
+        has_new_avatar: bool,
     },
     /// Messages have expired or were evicted before this device received them.
     Gap {

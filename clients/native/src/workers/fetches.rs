@@ -148,7 +148,7 @@ async fn fetch_profiles(Login { database, rpc, .. }: &Login, ids: &[String]) -> 
 }
 
 async fn fetch_avatar(Login { database, rpc, .. }: &Login, id: &str) -> Result<()> {
-    let id = id.to_owned();
+    let (id, rpc) = (id.to_owned(), rpc.for_avatar());
     let profile = call!(
         rpc,
         get_profile,

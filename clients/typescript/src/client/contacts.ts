@@ -6,6 +6,7 @@
 import { changeState, flagAfter } from '../core/chat_state.js'
 import { IncompleteLookupError, InvalidError, ServerError } from '../core/errors.js'
 import { queueFetch, storeAvatar, storeProfile } from '../core/fetches.js'
+import { safeThumbnail } from '../core/image_headers.js'
 import { getOrCreateChat } from '../core/messages.js'
 import { toReportedMessage } from '../core/reports.js'
 import { PRESENCE_HIDDEN, updateProfile, type WriteTransaction } from '../core/store.js'
@@ -48,6 +49,9 @@ export function toWireAvatar(
 ): { avatar: Uint8Array; avatarType: string } | undefined {
   if (avatar && !(avatar.bytes?.length <= AVATAR_BYTES_MAX))
     throw new InvalidError('an avatar must have `bytes` of at most 64 KiB')
+  // Other devices would discard it.
+  if (avatar?.bytes.length && !safeThumbnail(avatar.bytes))
+    throw new InvalidError('an avatar must be a still image of at most 1,024 × 1,024 pixels')
   return avatar && { avatar: avatar.bytes, avatarType: avatar.mimeType }
 }
 

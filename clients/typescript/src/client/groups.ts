@@ -3,7 +3,7 @@
 import { fetchGroup } from '../account_sync.js'
 import { InvalidError, NotSentYetError, ServerError } from '../core/errors.js'
 import { queueFetch } from '../core/fetches.js'
-import { storeGroup, storeMembership, WIRE_ROLES } from '../core/groups.js'
+import { storeGroup, storeMembership, toWireMember } from '../core/groups.js'
 import { isGroup } from '../core/ids.js'
 import type { Group, GroupPatch, GroupReceipts, MessageKey } from '../core/types.js'
 import type { Group as WireGroup } from '../gen/roost/accounts/v1/accounts_pb.js'
@@ -26,6 +26,7 @@ export function createGroup(
 }
 
 export async function getGroup(context: ClientContext, id: string): Promise<Group> {
+  if (!isGroup(id)) throw new ServerError(Code.INVALID, 'this is not the id of a group', 0)
   const stored = await context.store.read((tx) => tx.get('groups', id))
   if (stored?.fetchedAtMs === undefined) await context.request((login) => refresh(login, id))
   return context.view((views) => views.group(id))
@@ -38,7 +39,7 @@ export function changeGroup(
 ): Promise<void> {
   return context.request(async (login) => {
     const { name, add, remove, onlyAdminsPost } = patch
-    const roles = patch.roles?.map(({ user, role }) => ({ user, role: WIRE_ROLES[role] }))
+    const roles = patch.roles?.map(toWireMember)
     const avatar = toWireAvatar(patch.avatar)
     await login.accounts.changeGroup({ group, name, add, remove, roles, onlyAdminsPost, avatar })
     // The change has been made, and its notice will bring it to the store in any case.
@@ -79,7 +80,7 @@ async function refresh(login: Login, id: string): Promise<void> {
     await queueFetch(tx, 'group', id, { isUrgent: true, isOutdated: true })
     return tx.get('fetches', ['group', id])
   })
-  if (!fetch || !isGroup(id)) throw new ServerError(Code.NOT_FOUND, 'no such group', 0)
+  if (!fetch) throw new ServerError(Code.NOT_FOUND, 'no such group', 0)
   await fetchGroup(login, fetch)
 }
 

@@ -10,6 +10,7 @@ import { inOrder } from '../core/order.js'
 import { enqueueMessage, enqueueResend, type LoadedDraft } from '../core/outbox.js'
 import { getMetadata, type MessageRow } from '../core/store.js'
 import type { Content, Draft, Message, MessageKey } from '../core/types.js'
+import { markRead } from '../core/unread.js'
 import type { ClientContext } from './context.js'
 import { Views } from './views.js'
 
@@ -30,7 +31,7 @@ export function getMessages(
   before?: string,
 ): Promise<Message[]> {
   return context.view(async (views) => {
-    const range = { ...inOrder(chat, '', before), reverse: true, limit: limit + 1 }
+    const range = { ...inOrder(chat, '', before ?? undefined), reverse: true, limit: limit + 1 }
     const rows = (await views.tx.scan('messages', range)).filter(
       ({ sortKey }) => sortKey !== before,
     )
@@ -117,7 +118,15 @@ export function deleteLocally(
   context: ClientContext,
   { chat, localId }: MessageKey,
 ): Promise<void> {
-  return context.update(chat, (tx) => deleteMessage(tx, chat, localId))
+  return context.update(chat, async (tx) => {
+    // The other devices would otherwise keep it unread, with no way for this one to tell them.
+    if ((await tx.get('messages', [chat, localId]))?.isUnread) {
+      const row = await getOrCreateChat(tx, chat)
+      await markRead(tx, row)
+      tx.put('chats', row)
+    }
+    await deleteMessage(tx, chat, localId)
+  })
 }
 
 export function pendingCount(context: ClientContext): Promise<number> {

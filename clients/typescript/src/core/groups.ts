@@ -9,6 +9,7 @@ import {
   type GroupMember as WireMember,
   GroupRole as WireRole,
 } from '../gen/roost/v1/messaging_pb.js'
+import { InvalidError } from './errors.js'
 import { completeFetch, deferFetch, fetchIfNew, queueFetch, storeAvatarId } from './fetches.js'
 import { getOrCreateChat } from './messages.js'
 import { covers } from './session.js'
@@ -29,10 +30,15 @@ const NAMED_MEMBERS_MAX = 256
 /** Number of times that a group is fetched again to learn whether its invited members have joined. */
 const INVITATION_CHECKS_MAX = 8
 
-export const WIRE_ROLES: Record<GroupRole, WireRole> = {
+const WIRE_ROLES: Record<GroupRole, WireRole> = {
   member: WireRole.MEMBER,
   admin: WireRole.ADMIN,
   owner: WireRole.OWNER,
+}
+
+export function toWireMember({ user, role }: GroupMember): { user: string; role: WireRole } {
+  if (!Object.hasOwn(WIRE_ROLES, role)) throw new InvalidError('a role is member, admin or owner')
+  return { user, role: WIRE_ROLES[role] }
 }
 
 /** Applies a notice to its group and to `chat`, which the caller stores. */
@@ -75,11 +81,13 @@ export async function applyGroupNotice(
 
 /** Returns what a chat shows for a notice. */
 export function toGroupChange(notice: GroupNotice): Content {
-  const { name, added, removed, onlyAdminsPost, muteEndsMs } = notice
+  const { name, added, removed, onlyAdminsPost, muteEndsMs, hasNewAvatar } = notice
   return {
     type: 'groupChanged',
     added,
     removed,
+    roles: notice.roles.map(toMember),
+    hasNewAvatar,
     ...(notice.hasNewName && { name }),
     ...(notice.hasNewPostingRule && { onlyAdminsPost }),
     ...(muteEndsMs !== undefined && { muteEndsMs: Number(muteEndsMs) }),
@@ -145,7 +153,7 @@ export async function getOrCreateGroup(tx: ReadTransaction, id: string): Promise
   return (await tx.get('groups', id)) ?? { id, members: [], onlyAdminsPost: false, muteEndsMs: 0 }
 }
 
-function toMember({ user, role, isInvited }: WireMember): GroupMember {
+export function toMember({ user, role, isInvited }: WireMember): GroupMember {
   const name = role === WireRole.OWNER ? 'owner' : role === WireRole.ADMIN ? 'admin' : 'member'
   return { user, role: name, isInvited }
 }

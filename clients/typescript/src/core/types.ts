@@ -64,7 +64,10 @@ export type PushService = 'disabled' | 'fcm' | 'apns' | 'web' | 'webhook'
 
 /** An avatar to upload. */
 export interface Avatar {
-  /** A still image of at most 64 KiB. Empty removes the avatar. See `makeAvatar`. */
+  /**
+   * A still JPEG, PNG or WebP image of at most 64 KiB and 1,024 × 1,024 pixels; see `makeAvatar`.
+   * Empty removes the avatar.
+   */
   bytes: Uint8Array
   /** The media type, such as `image/jpeg`. */
   mimeType: string
@@ -75,7 +78,10 @@ export interface ProfilePatch {
   /** At most 128 bytes. */
   name?: string
   avatar?: Avatar
-  /** Whether only contacts can see the profile. */
+  /**
+   * Whether the profile is visible only to the users in the contact list. `setContactName` adds a
+   * user to it; chatting with them does not.
+   */
   contactsOnly?: boolean
   /** Whether the user is hidden from `findContacts`. */
   isUnlisted?: boolean
@@ -303,6 +309,9 @@ export type Content =
       muteEndsMs?: number
       added: string[]
       removed: string[]
+      /** The members whose role has changed. */
+      roles: GroupMember[]
+      hasNewAvatar: boolean
     }
   /**
    * Messages have expired or were evicted before this device received them. With `isRollback`, the

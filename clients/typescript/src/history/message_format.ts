@@ -3,6 +3,7 @@
 import { create, type MessageInitShape } from '@bufbuild/protobuf'
 import { toContent, toCustomMessage, toFileMessage } from '../core/body.js'
 import { type Body, isEmoji, validateCustom, validateFile } from '../core/content.js'
+import { toMember, toWireMember } from '../core/groups.js'
 import { toOrder } from '../core/order.js'
 import { RECEIPT_TYPES } from '../core/receipts.js'
 import { fromWire, toWire } from '../core/session.js'
@@ -119,7 +120,8 @@ function toArchivedContent(content: Content): MessageInitShape<typeof MessageSch
     case 'groupChanged': {
       const endsMs = content.muteEndsMs
       const muteEndsMs = endsMs === undefined ? undefined : BigInt(endsMs)
-      return { case: 'groupChange', value: { ...content, muteEndsMs } }
+      const roles = content.roles.map(toWireMember)
+      return { case: 'groupChange', value: { ...content, muteEndsMs, roles } }
     }
     case 'redacted':
     case 'unsupported':
@@ -140,9 +142,19 @@ function fromArchivedContent({ content }: ArchivedMessage): Content {
     case 'deleted':
       return { type: 'deleted', isBySelf: content.value.isByOwner }
     case 'groupChange': {
-      const { name, onlyAdminsPost, muteEndsMs, added, removed } = content.value
+      const { name, onlyAdminsPost, muteEndsMs, added, removed, hasNewAvatar } = content.value
+      const roles = content.value.roles.map(toMember)
       const mute = muteEndsMs === undefined ? {} : { muteEndsMs: Number(muteEndsMs) }
-      return { type: 'groupChanged', name, onlyAdminsPost, added, removed, ...mute }
+      return {
+        type: 'groupChanged',
+        name,
+        onlyAdminsPost,
+        added,
+        removed,
+        roles,
+        hasNewAvatar,
+        ...mute,
+      }
     }
     case undefined:
       return { type: 'unsupported' }

@@ -82,7 +82,7 @@ async fn whatever_can_be_reported_can_be_removed() -> Result<()> {
     wait_until_deleted(&eve, ANN).await?;
 
     let avatar = Some(Avatar {
-        bytes: b"abuse".into(),
+        bytes: b"\x89PNG\r\n\x1a\n\0\0\0\x0dIHDR\0\0\0\x01\0\0\0\x01\x08\0\0\0\0".into(),
         mime_type: "image/png".into(),
     });
     let patch = ProfilePatch {
