@@ -38,7 +38,8 @@ export function toRoostId(address: string): string {
  * Returns the Roost id of a JWT's subject. The signature is not verified; only the server does
  * that.
  *
- * @throws `InvalidError` if the token is malformed or its `sub` claim is not a valid application id.
+ * @throws `InvalidError` if the token is malformed or its `sub` claim is not a valid application
+ *   id.
  */
 export function userIdFromToken(token: string): string {
   const sub = subjectOf(token)

@@ -1,6 +1,6 @@
 /**
- * The entry point for bots, `roost-sdk-js/bot`. A reply is stored in the same transaction that marks
- * the message as handled, so each message gets exactly one reply.
+ * The entry point for bots, `roost-sdk-js/bot`. A reply is stored in the same transaction that
+ * marks the message as handled, so each message gets exactly one reply.
  *
  * Chats are handled concurrently; messages within a chat are handled in order.
  */
@@ -44,8 +44,8 @@ export type BotHandler = (message: Message) => BotReply | Promise<BotReply>
 
 /**
  * Calls `handler` for each incoming message that has text, marks the chat as read, and sends the
- * handler's result as the reply. It starts with the stored messages that no bot has handled. After a
- * crash, the handler may run again for a message, but only one reply is sent.
+ * handler's result as the reply. It starts with the stored messages that no bot has handled. After
+ * a crash, the handler may run again for a message, but only one reply is sent.
  *
  * A message is skipped if the handler returns nothing or an invalid reply, throws, or takes longer
  * than 5 minutes. Up to 64 chats are handled concurrently, each in order. Replies from other bots

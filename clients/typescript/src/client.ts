@@ -230,7 +230,8 @@ export class Roost {
   }
 
   /**
-   * Requests the removal of the device with this number. Without `wipe`, it succeeds if there is none.
+   * Requests the removal of the device with this number. Without `wipe`, it succeeds if there is
+   * none.
    *
    * @param wipe Makes that device delete its chats as soon as it learns of its removal. Use it for
    *   a lost or shared computer.
@@ -244,7 +245,8 @@ export class Roost {
    * Requests push notifications for this device. For Web Push, `token` is the subscription's
    * endpoint.
    *
-   * @throws `ServerError` with `INVALID` if the token is malformed or the service is not configured.
+   * @throws `ServerError` with `INVALID` if the token is malformed or the service is not
+   *   configured.
    */
   setPushTarget(service: PushService, token: string): Promise<void> {
     return account.setPushTarget(this.context, service, token)
@@ -267,7 +269,9 @@ export class Roost {
     return this.context.view((views) => views.chat(id))
   }
 
-  /** Returns the number of unread messages in the chats that are not muted, without `SYSTEM_CHAT`. */
+  /**
+   * Returns the number of unread messages in the chats that are not muted, without `SYSTEM_CHAT`.
+   */
   getUnreadCount(): Promise<number> {
     return notifications.getUnreadCount(this.context)
   }
@@ -365,8 +369,8 @@ export class Roost {
   }
 
   /**
-   * Like `send`, for a file, which is copied into the store. Later messages in the chat wait for the
-   * upload, which `progress` events report.
+   * Like `send`, for a file, which is copied into the store. Later messages in the chat wait for
+   * the upload, which `progress` events report.
    *
    * @throws `InvalidError` if the file is empty, or a field of `attachment` is too long.
    */
@@ -375,8 +379,8 @@ export class Roost {
   }
 
   /**
-   * Sets the user's reaction to a message. An empty `emoji` removes it. Like an edit or deletion, it
-   * appears at once. If the server rejects it, it is undone and becomes a {@link Failure}.
+   * Sets the user's reaction to a message. An empty `emoji` removes it. Like an edit or deletion,
+   * it appears at once. If the server rejects it, it is undone and becomes a {@link Failure}.
    *
    * @throws `DeviceRemovedError`, `NotSentYetError`.
    * @throws `InvalidError` if `emoji` is text or the message is deleted.
@@ -397,8 +401,8 @@ export class Roost {
   }
 
   /**
-   * Deletes a message on all devices, or withdraws a queued one. In a group, an admin can delete any
-   * message.
+   * Deletes a message on all devices, or withdraws a queued one. In a group, an admin can delete
+   * any message.
    *
    * @throws The same errors as `edit`.
    */
@@ -621,7 +625,9 @@ export class Roost {
     return contacts.removeContact(this.context, user)
   }
 
-  /** Requests to block or unblock a user, who then cannot message this one or see their presence. */
+  /**
+   * Requests to block or unblock a user, who then cannot message this one or see their presence.
+   */
   setBlocked(user: string, isBlocked: boolean): Promise<void> {
     return contacts.setBlocked(this.context, user, isBlocked)
   }
@@ -669,7 +675,9 @@ export class Roost {
     return contacts.subscribeToPresence(this.context, user)
   }
 
-  /** Requests to grant or revoke a user's permission to see this user's presence, on all devices. */
+  /**
+   * Requests to grant or revoke a user's permission to see this user's presence, on all devices.
+   */
   setPresenceShared(user: string, isShared: boolean): Promise<void> {
     return contacts.setPresenceShared(this.context, user, isShared)
   }

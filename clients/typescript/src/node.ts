@@ -11,7 +11,8 @@ export { openSqlite }
  * Opens the client whose data is in the SQLite file at `path`.
  *
  * @param nodes Base URLs of the cluster's nodes.
- * @throws `StorageError` if another process has the file open, or if the file is not a Roost database.
+ * @throws `StorageError` if another process has the file open, or if the file is not a Roost
+ *   database.
  * @example const roost = await open('bot.db', ['http://127.0.0.1:7701'])
  */
 export async function open(

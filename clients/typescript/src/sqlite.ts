@@ -29,7 +29,8 @@ const SQLITE_BUSY = 5
 /**
  * Opens the database at `path`, creating it with mode 0600 if it does not exist.
  *
- * @throws `StorageError` if another process has the file open, or if the file is not a Roost database.
+ * @throws `StorageError` if another process has the file open, or if the file is not a Roost
+ *   database.
  */
 export function openSqlite(path: string): Store {
   // Only touch the file if it is new: closing any descriptor of an existing file would release this

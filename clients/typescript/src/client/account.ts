@@ -1,4 +1,6 @@
-/** The account and its devices. The methods of `Roost` with the same names document the behavior. */
+/**
+ * The account and its devices. The methods of `Roost` with the same names document the behavior.
+ */
 
 import { base64Encode } from '@bufbuild/protobuf/wire'
 import { InvalidError } from '../core/errors.js'

@@ -1,6 +1,6 @@
 /**
- * Profiles, the contact list, blocking and reports. The methods of `Roost` with the same names document the
- * behavior.
+ * Profiles, the contact list, blocking and reports. The methods of `Roost` with the same names
+ * document the behavior.
  */
 
 import { changeState, flagAfter } from '../core/chat_state.js'

@@ -1,6 +1,6 @@
 /**
- * The notifications that an app should show. They follow from the unread messages, so a lost push or
- * a closed page never loses one. The methods of `Roost` document the behavior.
+ * The notifications that an app should show. They follow from the unread messages, so a lost push
+ * or a closed page never loses one. The methods of `Roost` document the behavior.
  */
 
 import { NotSignedInError, ServerError } from '../core/errors.js'
@@ -16,8 +16,8 @@ const MESSAGES_MAX = 8
 /** Maximum number of a chat's newest unread messages that are examined. */
 const SCAN_MAX = 64
 /**
- * Time without an event after which the backlog is assumed to have ended, which the protocol does not
- * mark. It is longer until something has arrived.
+ * Time without an event after which the backlog is assumed to have ended, which the protocol does
+ * not mark. It is longer until something has arrived.
  */
 const IDLE_MS = { first: 3_000, later: 700 }
 

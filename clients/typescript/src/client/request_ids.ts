@@ -8,7 +8,9 @@ import type { Login } from './context.js'
 /** A later call with the same arguments is a new request. */
 const TTL_MS = 24 * 60 * 60_000
 
-/** Calls `request` with an id that is the same for equal `parameters` until the outcome is known. */
+/**
+ * Calls `request` with an id that is the same for equal `parameters` until the outcome is known.
+ */
 export async function withRequestId<Result>(
   { store }: Login,
   parameters: unknown[],

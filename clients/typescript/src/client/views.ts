@@ -19,8 +19,8 @@ import {
 import type { Chat, Group, Message, MessageKey, Profile, Quote } from '../core/types.js'
 
 /**
- * Age at which a read causes another fetch. Contacts announce changes to their profiles, and a group
- * sends notices, so these only make up for lost ones.
+ * Age at which a read causes another fetch. Contacts announce changes to their profiles, and a
+ * group sends notices, so these only make up for lost ones.
  */
 const AGE_MAX_MS = { profile: 60 * 60_000, group: 24 * 60 * 60_000 }
 

@@ -26,7 +26,9 @@ const CLEAR_STEP_SIZE = 500
 /** Tolerated difference between the clocks of the user's devices. */
 const CLOCK_SKEW_MARGIN_MS = 300_000
 
-/** Returns a flag that replaces `old` in a merge. `nowMs` is this device's time, which may be wrong. */
+/**
+ * Returns a flag that replaces `old` in a merge. `nowMs` is this device's time, which may be wrong.
+ */
 export async function flagAfter(
   tx: WriteTransaction,
   old: Flag | undefined,

@@ -27,7 +27,9 @@ import type { Content, Cursor, GroupMember, GroupRole } from './types.js'
 const REMOVALS_MAX = 1_024
 /** In a larger group, a member's name is fetched when they write, or when the app reads it. */
 const NAMED_MEMBERS_MAX = 256
-/** Number of times that a group is fetched again to learn whether its invited members have joined. */
+/**
+ * Number of times that a group is fetched again to learn whether its invited members have joined.
+ */
 const INVITATION_CHECKS_MAX = 8
 
 const WIRE_ROLES: Record<GroupRole, WireRole> = {

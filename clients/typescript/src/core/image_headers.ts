@@ -52,8 +52,8 @@ export function safeThumbnail(bytes: Uint8Array): Uint8Array | undefined {
 }
 
 /**
- * Corrects the type and extension that a sender has declared, given the file's bytes. It is an image
- * if, and only if, they are safe to decode.
+ * Corrects the type and extension that a sender has declared, given the file's bytes. It is an
+ * image if, and only if, they are safe to decode.
  */
 export function judgeFile(file: FileMetadata, bytes: Uint8Array): FileMetadata {
   const type = readImageHeader(bytes, PIXELS_MAX.image)?.type

@@ -28,8 +28,8 @@ export async function getOrCreateChat(tx: ReadTransaction, id: string): Promise<
 }
 
 /**
- * Allocates a local id. The caller stores `chat`. Ids start from the time in microseconds, so that a
- * message in a URL or notification is not mistaken for another one after a sign-out.
+ * Allocates a local id. The caller stores `chat`. Ids start from the time in microseconds, so that
+ * a message in a URL or notification is not mistaken for another one after a sign-out.
  */
 export function nextLocalId(chat: ChatRow, nowMs: number): number {
   chat.localIdMax = Math.max(nowMs * 1000, (chat.localIdMax ?? 0) + 1)

@@ -1,9 +1,10 @@
 /**
  * The order of a chat's messages; see "The order of a chat" in `docs/reference/protocol.md`.
  *
- * A sort key has four fixed-width hexadecimal parts: a group's incarnation, the order that the server
- * has assigned, a hash that breaks ties alike on all devices, and the local id. A queued message is
- * at the bottom. Any other message without an order stays after the one that was newest at the time.
+ * A sort key has four fixed-width hexadecimal parts: a group's incarnation, the order that the
+ * server has assigned, a hash that breaks ties alike on all devices, and the local id. A queued
+ * message is at the bottom. Any other message without an order stays after the one that was newest
+ * at the time.
  */
 
 import { getTextEncoding } from '@bufbuild/protobuf/wire'

@@ -35,7 +35,10 @@ import { stopTransfer } from './transfer_state.js'
 import type { Attachment, Content, Cursor, Draft, MessageKey } from './types.js'
 import { markRead } from './unread.js'
 
-/** A file to send. Its content is a byte array, because WebKit cannot store a `Blob` in private mode. */
+/**
+ * A file to send. Its content is a byte array, because WebKit cannot store a `Blob` in private
+ * mode.
+ */
 export interface FileDraft extends Omit<Attachment, 'content'> {
   type: 'file'
   bytes: Uint8Array

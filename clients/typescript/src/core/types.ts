@@ -270,11 +270,15 @@ export interface Message extends MessageKey {
   reply?: Quote
   /** Emoji by user id. */
   reactions: Record<string, string>
-  /** Identifies the message on all devices, together with its author. Unset until it is accepted. */
+  /**
+   * Identifies the message on all devices, together with its author. Unset until it is accepted.
+   */
   messageRef?: Cursor
   /** Position in this user's queue. Unset for messages that this device has sent. */
   queuePosition?: Cursor
-  /** The server's time when the author's device first sent the message. Unset until it is accepted. */
+  /**
+   * The server's time when the author's device first sent the message. Unset until it is accepted.
+   */
   sentAtMs?: number
 }
 

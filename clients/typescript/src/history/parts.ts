@@ -16,7 +16,9 @@ import {
   TransferTransaction,
 } from './transfer_store.js'
 
-/** A transfer fails once it has not advanced for this long, because the other device may be gone. */
+/**
+ * A transfer fails once it has not advanced for this long, because the other device may be gone.
+ */
 const STALL_TIMEOUT_MS = 60 * 60_000
 
 /** The server's file storage. */
