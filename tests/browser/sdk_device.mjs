@@ -16,23 +16,25 @@ if (credentials) {
 }
 const roost = await open(path, [node])
 
+const events = []
+roost.subscribe((event) => events.push(event))
+
 const find = async (chat, id) => (await roost.getMessages(chat, 1_000)).find((it) => it.id === id)
 
 let pinRequest
 const commands = {
   isConnected: () => roost.connection.type === 'online',
-  accounts: (method, request) => roost.accounts[method](request),
-  history: async (method, ...parameters) => (await roost.history())[method](...parameters),
+  account: () => roost.account,
+  takeEvents: () => events.splice(0),
   requestPin: async (user) => {
     pinRequest = await roost.requestPin(user)
   },
   signUp: (...parameters) => roost.signUp(pinRequest, ...parameters),
   sendFile: (chat, text, bytes) => {
     const content = new Blob([bytes], { type: 'application/zip' })
-    return roost.send(chat, { type: 'file', name: 'file.zip', text, content })
+    return roost.sendFile(chat, { name: 'file.zip', text, content })
   },
-  reply: async (chat, id, text) =>
-    roost.send(chat, { type: 'text', text, replyTo: await find(chat, id) }),
+  reply: async (chat, id, text) => roost.send(chat, text, await find(chat, id)),
   revise: async (chat, id, draft) => roost.send(chat, { ...draft, target: await find(chat, id) }),
   deleteLocally: async (chat, id) => roost.deleteLocally(await find(chat, id)),
   readFile: async (chat, id) => {
@@ -41,15 +43,21 @@ const commands = {
     return (await roost.getFile(message))?.text()
   },
   exportFile: async (file, passphrase) =>
-    writeFile(file, (await commands.history('exportFile', passphrase)).stream()),
+    writeFile(file, (await roost.exportHistory(passphrase)).stream()),
   importFile: async (file, passphrase) =>
-    commands.history('importFile', new Blob([await readFile(file)]), passphrase),
+    roost.importHistory(new Blob([await readFile(file)]), passphrase),
+}
+
+/** Replaces Rust's `None` with `undefined`. */
+function withoutNulls(value) {
+  if (value instanceof Object) for (const key in value) value[key] = withoutNulls(value[key])
+  return value ?? undefined
 }
 
 const toJson = (_, value) =>
   value instanceof Uint8Array ? undefined : typeof value === 'bigint' ? Number(value) : value
 for await (const line of createInterface(process.stdin)) {
-  const [name, ...parameters] = JSON.parse(line)
+  const [name, ...parameters] = withoutNulls(JSON.parse(line))
   const result = {}
   try {
     result.value = await (commands[name] ?? roost[name]).apply(roost, parameters)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_client::Credentials;
-use roost_sdk::GroupPatch;
+use roost_sdk::{GroupMember, GroupPatch, GroupRole};
 use roost_test_harness::cli_runner;
 
 use super::check::MESSAGES_MAX;
@@ -12,7 +12,7 @@ use super::link::Mode;
 use super::model::{ANN, BOB, CAROL, ChatId, Content, DeviceId, GROUP, UserId};
 use super::steps::{Action, Step};
 use super::world::{LOCK, World};
-use crate::sdk_devices::{Device, Revision, Sdk, Setting, Shown, TransferStep};
+use crate::sdk_devices::{Device, Revision, Sdk, Setting, Shown, Stored, TransferStep};
 
 const USERS: [UserId; 3] = [ANN, BOB, CAROL];
 const DEVICES_PER_USER_MAX: usize = 3;
@@ -47,22 +47,32 @@ impl World {
                 | Action::DeleteChat
                 | Action::ToggleOnline
                 | Action::Export
+                | Action::RemoveDevice { .. }
                 | Action::Register { .. }
                 | Action::BackUpOrRestore
         );
-        if is_possible && (needs_marker || step.loses_response) {
+        if !is_possible {
+            self.trace.truncate(length);
+            return Ok(false);
+        }
+        if needs_marker || step.loses_response {
             self.settle().await?;
         }
-        if !is_possible || !self.dispatch(step, actor).await? {
+        if !step.action.overlaps() || step.loses_response {
+            self.check(false).await?;
+        }
+        if !self.dispatch(step, actor).await? {
             self.trace.truncate(length);
             return Ok(false);
         }
         match step.action {
-            Action::ToggleMember | Action::Kill | Action::Link | Action::Register { .. } => {
-                self.settle().await?
-            }
-            _ => self.flush().await?,
+            Action::ToggleMember | Action::Link | Action::Register { .. } => self.settle().await?,
+            // The following actions race with these, including the outbox of a returning device.
+            Action::ToggleOnline | Action::Toggle(_) | Action::Rename => return Ok(true),
+            action if action.overlaps() => return Ok(true),
+            _ => {}
         }
+        self.check(false).await?;
         Ok(true)
     }
 
@@ -70,6 +80,7 @@ impl World {
     pub(super) async fn finish(&mut self) -> Result<()> {
         self.trace.push("the end".into());
         if self.model.backup.is_some() {
+            self.settle().await?;
             return self.restore().await;
         }
         self.connect_all().await
@@ -94,8 +105,12 @@ impl World {
         // A restore loses the account changes since its backup, which the model does not track.
         let may_change_account = self.model.backup.is_none();
         match action {
-            Action::ToggleBlock | Action::NameContact | Action::Rename | Action::Transfer => {
-                actor.is_online && may_change_account
+            Action::ToggleBlock
+            | Action::NameContact
+            | Action::Transfer
+            | Action::RemoveDevice { .. } => actor.is_online && may_change_account,
+            Action::Rename | Action::ToggleAdmin | Action::TogglePostingRule => {
+                actor.is_online && may_change_account && actor.user == ANN
             }
             Action::Link => {
                 let devices = self.model.devices.values();
@@ -104,12 +119,7 @@ impl World {
             }
             Action::Register { .. } => may_change_account && !self.registered.contains(&actor.user),
             // A device does not resend what it no longer has.
-            Action::Clear | Action::Withdraw => may_change_account,
-            // The web app lets only former members delete a group.
-            Action::DeleteChat => {
-                may_change_account
-                    && !(actor.chat == GROUP && self.model.members.contains(actor.user))
-            }
+            Action::Clear | Action::DeleteChat | Action::Withdraw => may_change_account,
             Action::ToggleMember => actor.is_online,
             Action::BackUpOrRestore => !self.has_restored,
             _ => true,
@@ -132,6 +142,17 @@ impl World {
                 return self.revise(step, actor).await;
             }
             Action::Delete | Action::Withdraw => return self.revise(step, actor).await,
+            Action::MarkRead => {
+                self.read(actor).await?;
+                self.phone(id).device.mark_read(chat).await?;
+            }
+            Action::Dismiss => {
+                let messages = self.phone(id).device.messages(chat, MESSAGES_MAX).await?;
+                let ids = messages.into_iter().map(|message| message.id).collect();
+                let dismissal = (self.model.clock, ids);
+                self.model.device(id).dismissed.insert(chat, dismissal);
+                self.phone(id).device.dismiss_notification(chat).await?;
+            }
             Action::Toggle(setting) => {
                 let settings = &mut self.model.chat_of(id, chat).settings;
                 let value = settings.get(&setting) != Some(&Some(true));
@@ -155,6 +176,7 @@ impl World {
                 self.model.chat(user, peer);
                 let blocked = &mut self.model.user(user).blocked;
                 let is_blocked = !blocked.remove(peer) && blocked.insert(peer);
+                self.model.user(user).hidden_from.insert(peer);
                 self.describe(format!("{peer} {is_blocked}"));
                 self.phone(id).device.set_blocked(peer, is_blocked).await?;
             }
@@ -165,18 +187,26 @@ impl World {
                 self.model.accept(id, peer);
                 self.describe(peer);
             }
-            Action::ToggleMember | Action::Rename => return self.change_group(step, actor).await,
+            Action::ToggleMember
+            | Action::Rename
+            | Action::ToggleAdmin
+            | Action::TogglePostingRule => {
+                return self.change_group(step, actor).await;
+            }
             Action::ToggleOnline if actor.is_online => {
                 self.describe("offline");
                 self.model.mark_synced(id);
                 self.go_offline(id).await?;
+                self.check_offline(id).await?;
             }
             Action::ToggleOnline => self.go_online(id).await?,
             Action::Kill => {
                 let phone = self.phone(id);
                 phone.device.kill().await?;
                 phone.device = Device::open(phone.sdk, &phone.store, &phone.link.url, None).await?;
+                phone.screen.restart();
             }
+            Action::RemoveDevice { wipe } => return self.remove_device(actor, wipe).await,
             Action::Link | Action::Register { .. } => self.add_device(step, actor).await?,
             Action::Transfer => return self.transfer(actor).await,
             Action::Export => {
@@ -210,6 +240,16 @@ impl World {
         *line = format!("{line} {details}");
     }
 
+    /// Tells the model that the actor is about to mark its chat as read.
+    async fn read(&mut self, actor: Actor) -> Result<Vec<Stored>> {
+        let device = &mut self.phone(actor.id).device;
+        let messages = device.stored(actor.chat, MESSAGES_MAX).await?;
+        let unread = messages.iter().filter(|message| message.is_unread);
+        let unread: Vec<_> = unread.map(|message| message.shown.id.clone()).collect();
+        self.model.read(actor.id, actor.chat, &unread);
+        Ok(messages)
+    }
+
     /// Returns one of the last three messages on a device that meet a condition.
     async fn pick(
         &mut self,
@@ -219,14 +259,15 @@ impl World {
     ) -> Result<Option<Shown>> {
         let device = &mut self.phone(actor.id).device;
         let messages = device.messages(actor.chat, MESSAGES_MAX).await?;
+        let rejected = self.model.devices[&actor.id].rejected.clone();
         let known = &self.model.chat_of(actor.id, actor.chat).messages;
         let candidates = messages.iter().rev().filter(|message| {
             let known = known.get(&message.id);
             let is_own = known.is_none_or(|known| known.author == actor.user);
             ["text", "file"].contains(&&*message.kind)
-                && !message.is_rejected
+                && !(message.is_rejected || rejected.contains(&message.id))
                 && message.text.len() < TOO_LARGE_BYTES
-                && known.is_none_or(|known| !known.is_uncertain)
+                && known.is_none_or(|known| !known.is_uncertain && known.shown.kind != "deleted")
                 && condition(message, is_own)
         });
         let candidates: Vec<_> = candidates.take(3).collect();
@@ -245,6 +286,8 @@ impl World {
         self.describe(&text);
         let is_deaf = matches!(step.action, Action::Send | Action::Reply)
             && self.start_losing_response(step, actor);
+        let seen = self.read(actor).await?.into_iter().map(|it| it.shown);
+        let seen = seen.filter(|it| !it.is_queued).map(|it| it.id).collect();
         let directory = self.cluster.directory().to_owned();
         let device = &mut self.phone(id).device;
         let file = (step.action == Action::SendFile).then(|| text.clone());
@@ -269,6 +312,7 @@ impl World {
             ..stored
         };
         let message_id = shown.id.clone();
+        self.model.seen.insert(message_id.clone(), seen);
         (self.model).send(id, chat, &message_id, Content::Post { shown, file });
         self.finish_losing_response(actor, is_deaf).await
     }
@@ -276,9 +320,12 @@ impl World {
     async fn revise(&mut self, step: Step, actor: Actor) -> Result<bool> {
         let Actor { id, chat, .. } = actor;
         let unsent = self.model.unsent(id);
+        let is_in_flight = |message: &Shown| message.is_queued && actor.is_online;
         let is_possible = |message: &Shown, is_own: bool| match step.action {
             Action::React => !message.is_queued,
-            Action::EditTooLarge => is_own && !unsent.contains(&message.id),
+            Action::EditTooLarge => {
+                is_own && !unsent.contains(&message.id) && !is_in_flight(message)
+            }
             Action::Withdraw => message.is_queued,
             // In a group, the server decides who may delete a message.
             Action::Delete => is_own || chat == GROUP,
@@ -295,6 +342,9 @@ impl World {
                 .await?;
             self.model.withdraw(id, chat, &target.id);
             return Ok(true);
+        }
+        if is_in_flight(&target) {
+            self.model.contested.insert(target.id.clone());
         }
         let number = self.next_number();
         let revision = match step.action {
@@ -321,7 +371,7 @@ impl World {
     fn start_losing_response(&mut self, step: Step, actor: Actor) -> bool {
         // The server may accept the retry of a send that it has rejected, or forgotten in a
         // restore.
-        let is_accepted = actor.chat != GROUP || self.model.members.contains(actor.user);
+        let is_accepted = actor.chat != GROUP || self.model.may_post(actor.user);
         let is_deaf =
             step.loses_response && actor.is_online && is_accepted && self.model.backup.is_none();
         if is_deaf {
@@ -353,12 +403,28 @@ impl World {
         let has_backup = self.model.backup.is_some();
         // After a restore, a device that has missed the addition would exclude the member.
         let may_add = !(has_backup || self.has_restored && self.has_offline_device());
-        if step.action == Action::Rename && is_owner {
+        let name = self.model.chat(ANN, GROUP).name.clone();
+        if step.action == Action::Rename {
             let name = format!("Group {}", self.next_number());
             self.model.rename(&name);
             patch.name = Some(name);
-        } else if step.action == Action::Rename {
-            return Ok(false);
+        } else if step.action == Action::TogglePostingRule {
+            self.model.only_admins_post ^= true;
+            self.model.rename(&name);
+            patch.only_admins_post = Some(self.model.only_admins_post);
+        } else if step.action == Action::ToggleAdmin {
+            if !is_member {
+                return Ok(false);
+            }
+            let admins = &mut self.model.admins;
+            let is_admin = !admins.remove(member) && admins.insert(member);
+            self.describe(format!("{member} {is_admin}"));
+            self.model.rename(&name);
+            patch.roles.push(GroupMember {
+                user: member.into(),
+                role: [GroupRole::Member, GroupRole::Admin][usize::from(is_admin)],
+                is_invited: false,
+            });
         } else if is_member && (is_owner || !has_backup) {
             self.describe(format!("removes {member}"));
             self.model.remove_member(member);
@@ -408,11 +474,41 @@ impl World {
         Ok(())
     }
 
-    /// Transfers the actor's chats to the user's newest other device that is online.
-    async fn transfer(&mut self, actor: Actor) -> Result<bool> {
-        let mut receivers = self.online_devices().into_iter().rev();
+    /// Returns the user's newest other device that is online.
+    fn sibling(&self, actor: Actor) -> Option<DeviceId> {
         let is_sibling = |id: &_| *id != actor.id && self.model.devices[id].user == actor.user;
-        let Some(receiver) = receivers.find(is_sibling) else {
+        self.online_devices().into_iter().rfind(is_sibling)
+    }
+
+    /// Removes the actor's sibling, which must lose its chats if, and only if, it is wiped.
+    async fn remove_device(&mut self, actor: Actor, wipe: bool) -> Result<bool> {
+        let Some(id) = self.sibling(actor) else {
+            return Ok(false);
+        };
+        self.describe(id);
+        let account = self.phone(id).device.account().await?;
+        let (number, _) = account.context("the device is signed out")?;
+        let device = &mut self.phone(actor.id).device;
+        device.remove_device(number, wipe).await?;
+        self.eventually(async |world| {
+            let device = &mut world.phone(id).device;
+            let state = (
+                device.account().await?,
+                device.chat_list().await?.is_empty(),
+            );
+            let expected = ((!wipe).then_some((number, true)), wipe);
+            ensure!(state == expected, "device {id} has {state:?}");
+            Ok(())
+        })
+        .await?;
+        self.model.devices.remove(&id);
+        self.phones.remove(&id);
+        Ok(true)
+    }
+
+    /// Transfers the actor's chats to its sibling.
+    async fn transfer(&mut self, actor: Actor) -> Result<bool> {
+        let Some(receiver) = self.sibling(actor) else {
             return Ok(false);
         };
         self.describe(format!("to {receiver}"));
@@ -476,7 +572,7 @@ impl World {
                 for device in &mut devices {
                     let entry = device.chat(chat).await?;
                     let messages = device.messages(chat, MESSAGES_MAX).await?.into_iter();
-                    let messages = messages.filter(|message| message.kind != "group");
+                    let messages = messages.filter(|message| message.kind != "groupChanged");
                     let messages = messages.map(|mut message| {
                         message.is_edited &= message.kind != "deleted";
                         (message.id.clone(), message)
@@ -521,6 +617,7 @@ impl World {
         for (id, device) in self.model.devices.clone() {
             if !device.is_online {
                 self.go_online(id).await?;
+                self.settle().await?;
             }
         }
         Ok(())

@@ -1,18 +1,25 @@
-//! A seeded test of what users see. Devices with both SDKs act on a real node, and are compared
-//! with a reference [`model`] after each step:
+//! A seeded test of what users see. Devices with both SDKs act on a real node, without waiting for
+//! each other. Before an action whose outcome depends on the others, they are compared with a
+//! reference [`model`]:
 //!
-//! - **Convergence:** a device shows each message that it should hold, and each chat's state.
-//! - **Undo:** rejected and withdrawn actions leave no trace.
-//! - **Confidentiality:** a device shows nothing that the model does not give its user.
+//! - **Convergence:** a device shows each message that it should hold, each chat's state, the group
+//!   and the names.
+//! - **Order:** all devices have one order, in which a message follows those its author had seen.
+//! - **Unread:** a user's devices agree on it, and their notifications mirror it.
+//! - **Events:** a screen that rereads only what they name stays current.
+//! - **Undo:** rejected and withdrawn actions leave no trace, except for a failure.
+//! - **Confidentiality:** a device shows no text that the model does not give its user.
 //! - **Archives:** each archive can be imported, in any order and repeatedly.
 //!
 //! `ROOST_MODEL_SEEDS` selects a seed, or a range such as `1-200`. A failing run is shrunk, and
 //! printed as a list of actions.
 
 mod actions;
+mod agreement;
 mod check;
 mod link;
 mod model;
+mod screen;
 mod steps;
 mod world;
 
@@ -69,9 +76,7 @@ async fn run(mut plan: Plan, timeout: Duration) -> Result<Option<Failure>> {
         world.settle().await?;
         for step in steps {
             plan.steps.push(step);
-            if world.perform(step).await? {
-                world.check(false).await?;
-            } else {
+            if !world.perform(step).await? {
                 plan.steps.pop();
             }
         }

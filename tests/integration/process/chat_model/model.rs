@@ -1,7 +1,8 @@
 //! The reference model: what each user's chats contain, and which part each device must hold.
 //!
-//! The test lets the server handle one action at a time, so the model knows their order. A device
-//! that is offline queues its actions, and they take effect when it returns.
+//! The model applies an action at once, although it may still be in flight. That is exact for
+//! actions that commute. If revisions race, the message is *contested*, and devices only have to
+//! agree. A device that is offline queues its actions, and they take effect when it returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,15 +25,26 @@ pub(super) struct Model {
     pub(super) users: BTreeMap<UserId, User>,
     pub(super) devices: BTreeMap<DeviceId, DeviceState>,
     pub(super) members: BTreeSet<UserId>,
+    /// The members, other than Ann, who are admins.
+    pub(super) admins: BTreeSet<UserId>,
+    pub(super) only_admins_post: bool,
     pub(super) backup: Option<Backup>,
+    /// The messages that each message's author had on their screen.
+    pub(super) seen: BTreeMap<MessageId, Vec<MessageId>>,
+    /// The device that has last revised a message for a user, while that may be in flight.
+    pub(super) revising: BTreeMap<(UserId, MessageId), DeviceId>,
+    /// The messages whose revisions have raced with each other, or with the message.
+    pub(super) contested: BTreeSet<MessageId>,
     /// The number of actions that the server has accepted.
-    clock: usize,
+    pub(super) clock: usize,
 }
 
 #[derive(Default)]
 pub(super) struct User {
     pub(super) chats: BTreeMap<ChatId, Chat>,
     pub(super) blocked: BTreeSet<UserId>,
+    /// The users who may have fetched this user's profile while it was hidden or empty.
+    pub(super) hidden_from: BTreeSet<UserId>,
     /// The messages that arrived while all devices were offline.
     unacknowledged: BTreeSet<MessageId>,
     /// The clock at the last registration, where the server's history starts.
@@ -60,6 +72,10 @@ pub(super) struct Chat {
 #[derive(Clone)]
 pub(super) struct Message {
     pub(super) shown: Shown,
+    /// Every text of the message that was meant for this user.
+    pub(super) texts: BTreeSet<String>,
+    /// `None` allows either value.
+    pub(super) is_unread: Option<bool>,
     pub(super) author: UserId,
     pub(super) writer: DeviceId,
     pub(super) accepted_at: usize,
@@ -83,6 +99,10 @@ pub(super) struct DeviceState {
     /// Messages from an archive that was older than their last revision.
     pub(super) stale: BTreeSet<MessageId>,
     pub(super) rejected: BTreeSet<MessageId>,
+    /// The kinds of the device's revisions that the server has rejected.
+    pub(super) failures: Vec<&'static str>,
+    /// The clock at which each chat's notification was dismissed, and the messages until then.
+    pub(super) dismissed: BTreeMap<ChatId, (usize, Vec<MessageId>)>,
     outbox: Vec<Send>,
     /// The members whose removal the device has seen since the backup.
     excluded: BTreeSet<UserId>,
@@ -96,7 +116,6 @@ struct Send {
     /// The new message, or the target of the revision.
     id: MessageId,
     content: Content,
-    excluded: BTreeSet<UserId>,
 }
 
 #[derive(Clone)]
@@ -112,6 +131,7 @@ pub(super) enum Content {
 
 pub(super) struct Backup {
     members: BTreeSet<UserId>,
+    admins: BTreeSet<UserId>,
     /// The devices that have written or revised each message since.
     writers: BTreeMap<MessageId, BTreeSet<DeviceId>>,
 }
@@ -120,6 +140,11 @@ pub(super) struct Backup {
 #[derive(Clone)]
 pub(super) struct Archive {
     device: DeviceState,
+}
+
+/// Returns the name that a user has chosen.
+pub(super) fn profile_name(user: &str) -> String {
+    format!("Name {}", &user[user.len() - 1..])
 }
 
 impl Model {
@@ -143,6 +168,8 @@ impl Model {
         self.devices.retain(|_, device| device.user != user_id);
         let user = self.users.entry(user_id).or_default();
         user.registered_at = self.clock;
+        user.hidden_from.extend([ANN, BOB, CAROL]);
+        user.blocked.retain(|_| has_lock);
         let held = std::mem::take(&mut user.unacknowledged);
         for (chat_id, chat) in &mut user.chats {
             chat.messages.retain(|id, _| held.contains(id));
@@ -211,11 +238,21 @@ impl Model {
                 chat,
                 id: id.to_owned(),
                 content,
-                excluded: state.excluded.clone(),
             }),
         }
         if state.is_online {
             self.flush(device);
+        }
+    }
+
+    /// Marks a chat as read on a device that shows the messages `unread`. Others may be in flight.
+    pub(super) fn read(&mut self, device: DeviceId, chat: ChatId, unread: &[MessageId]) {
+        for (id, message) in &mut self.chat_of(device, chat).messages {
+            if unread.contains(id) {
+                message.is_unread = Some(false);
+            } else if message.is_unread == Some(true) {
+                message.is_unread = None;
+            }
         }
     }
 
@@ -299,6 +336,7 @@ impl Model {
         let name = self.chat(ANN, GROUP).name.clone();
         self.rename(&name);
         self.members.remove(member);
+        self.admins.remove(member);
         let settings = &mut self.chat(member, GROUP).settings;
         settings.insert(Setting::MessageRequest, None);
         for device in self.devices.values_mut() {
@@ -345,6 +383,7 @@ impl Model {
     pub(super) fn back_up(&mut self) {
         self.backup = Some(Backup {
             members: self.members.clone(),
+            admins: self.admins.clone(),
             writers: BTreeMap::new(),
         });
     }
@@ -354,7 +393,7 @@ impl Model {
     pub(super) fn restore(&mut self) -> BTreeSet<UserId> {
         let mut backup = self.backup.take().expect("there is a backup");
         let returned = &backup.members - &self.members;
-        self.members = backup.members;
+        (self.members, self.admins) = (backup.members, backup.admins);
         for (id, device) in &self.devices {
             for send in &device.outbox {
                 backup.writers.get_mut(&send.id).map(|ids| ids.insert(*id));
@@ -404,7 +443,7 @@ impl Model {
         self.users.entry(user).or_default()
     }
 
-    fn device(&mut self, id: DeviceId) -> &mut DeviceState {
+    pub(super) fn device(&mut self, id: DeviceId) -> &mut DeviceState {
         self.devices.get_mut(&id).expect("the device exists")
     }
 
@@ -417,25 +456,53 @@ impl Model {
             if send.is_post() && settings.get(&Setting::MessageRequest) == Some(&Some(true)) {
                 settings.insert(Setting::MessageRequest, None);
             }
-            if !self.is_allowed(sender, &send) {
-                let rejected = &mut self.device(device).rejected;
-                rejected.extend(send.is_post().then_some(send.id));
+            if !self.is_allowed(device, &send) {
+                let state = self.device(device);
+                match send.content {
+                    Content::Post { .. } => drop(state.rejected.insert(send.id)),
+                    Content::Revision(Revision::Reaction(_)) => state.failures.push("reaction"),
+                    Content::Revision(Revision::Deletion) => state.failures.push("deletion"),
+                    Content::Revision(Revision::Edit(_)) | Content::Invalid => {
+                        state.failures.push("edit");
+                    }
+                }
                 continue;
+            }
+            if !send.is_post() {
+                let rival = self.revising.insert((sender, send.id.clone()), device);
+                if rival.is_some_and(|rival| rival != device) {
+                    self.contested.insert(send.id.clone());
+                }
             }
             self.clock += 1;
             if let Some(backup) = &mut self.backup {
                 let writers = backup.writers.entry(send.id.clone());
                 writers.or_default().insert(device);
             }
-            for (user, chat) in self.recipients(sender, send.chat) {
+            for (user, chat) in self.recipients(sender, &send) {
                 self.deliver(user, chat, device, &send);
             }
         }
     }
 
-    fn is_allowed(&self, sender: UserId, send: &Send) -> bool {
-        let is_allowed_in_group =
-            self.members.contains(sender) && self.members.is_disjoint(&send.excluded);
+    /// Whether a user can post in the group.
+    pub(super) fn may_post(&self, user: UserId) -> bool {
+        self.members.contains(user) && (self.is_admin(user) || !self.only_admins_post)
+    }
+
+    fn is_admin(&self, user: UserId) -> bool {
+        user == ANN || self.admins.contains(user)
+    }
+
+    fn is_allowed(&self, device: DeviceId, send: &Send) -> bool {
+        let DeviceState {
+            user: sender,
+            ref excluded,
+            ..
+        } = self.devices[&device];
+        let is_deletion = matches!(send.content, Content::Revision(Revision::Deletion));
+        let is_allowed_in_group = self.members.is_disjoint(excluded)
+            && (self.may_post(sender) || is_deletion && self.members.contains(sender));
         let mut messages = self.users[sender].messages();
         // A member who has rejoined is a new member.
         let joined_at = self.users[sender]
@@ -447,7 +514,7 @@ impl Model {
         (send.chat != GROUP || is_allowed_in_group)
             && match &send.content {
                 Content::Post { shown, .. } => !shown.is_rejected,
-                Content::Revision(Revision::Deletion) => is_author || sender == ANN,
+                Content::Revision(Revision::Deletion) => is_author || self.is_admin(sender),
                 Content::Revision(Revision::Edit(_)) => is_author,
                 Content::Revision(Revision::Reaction(_)) => true,
                 Content::Invalid => false,
@@ -455,9 +522,14 @@ impl Model {
     }
 
     /// Returns the users who get a send, each with their name for the chat.
-    fn recipients(&mut self, sender: UserId, chat: ChatId) -> Vec<(UserId, ChatId)> {
+    fn recipients(&mut self, sender: UserId, send: &Send) -> Vec<(UserId, ChatId)> {
+        let chat = send.chat;
         if chat == GROUP {
-            return self.members.iter().map(|user| (*user, GROUP)).collect();
+            // A deletion also reaches the former members who were sent its target.
+            let is_deletion = matches!(send.content, Content::Revision(Revision::Deletion));
+            let users = [ANN, BOB, CAROL].into_iter();
+            let users = users.filter(|user| is_deletion || self.members.contains(user));
+            return users.map(|user| (user, GROUP)).collect();
         }
         let peer = (!self.user(chat).blocked.contains(sender)).then_some((chat, sender));
         peer.into_iter().chain([(sender, chat)]).collect()
@@ -467,7 +539,11 @@ impl Model {
         let author = self.devices[&writer].user;
         let clock = self.clock;
         let chat = self.chat(user, chat_id);
-        match (&send.content, chat.messages.get_mut(&send.id)) {
+        let mut message = chat.messages.get_mut(&send.id);
+        if let (Content::Revision(Revision::Edit(text)), Some(it)) = (&send.content, &mut message) {
+            it.texts.insert(text.clone());
+        }
+        match (&send.content, message) {
             // The server cannot tell whether a member who has rejoined has the message.
             (Content::Revision(Revision::Edit(_)), Some(message))
                 if message.accepted_at < chat.joined_at => {}
@@ -478,6 +554,8 @@ impl Model {
             (Content::Post { shown, file }, _) => {
                 let message = Message {
                     shown: shown.clone(),
+                    texts: [shown.text.clone()].into(),
+                    is_unread: Some(user != author),
                     author,
                     writer,
                     accepted_at: clock,

@@ -7,7 +7,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::sdk_devices::{Sdk, Setting};
 
-const STEPS: usize = 60;
+const STEPS: usize = 80;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
@@ -23,6 +23,8 @@ pub(super) enum Action {
     Delete,
     /// Deletes a queued message locally.
     Withdraw,
+    MarkRead,
+    Dismiss,
     Toggle(Setting),
     Accept,
     Clear,
@@ -31,9 +33,14 @@ pub(super) enum Action {
     NameContact,
     ToggleMember,
     Rename,
+    ToggleAdmin,
+    TogglePostingRule,
     ToggleOnline,
     Kill,
     Link,
+    RemoveDevice {
+        wipe: bool,
+    },
     Transfer,
     Export,
     Import,
@@ -46,7 +53,7 @@ pub(super) enum Action {
     BackUpOrRestore,
 }
 
-const WEIGHTS: [(Action, u32); 29] = [
+const WEIGHTS: [(Action, u32); 35] = [
     (Action::Send, 24),
     (Action::SendFile, 5),
     (Action::SendTooLarge, 1),
@@ -56,6 +63,8 @@ const WEIGHTS: [(Action, u32); 29] = [
     (Action::EditTooLarge, 3),
     (Action::Delete, 6),
     (Action::Withdraw, 4),
+    (Action::MarkRead, 6),
+    (Action::Dismiss, 2),
     (Action::Toggle(Setting::Pinned), 2),
     (Action::Toggle(Setting::Muted), 2),
     (Action::Toggle(Setting::Archived), 2),
@@ -66,9 +75,13 @@ const WEIGHTS: [(Action, u32); 29] = [
     (Action::NameContact, 1),
     (Action::ToggleMember, 6),
     (Action::Rename, 1),
+    (Action::ToggleAdmin, 2),
+    (Action::TogglePostingRule, 1),
     (Action::ToggleOnline, 14),
     (Action::Kill, 2),
     (Action::Link, 3),
+    (Action::RemoveDevice { wipe: false }, 1),
+    (Action::RemoveDevice { wipe: true }, 1),
     (Action::Transfer, 3),
     (Action::Export, 4),
     (Action::Import, 3),
@@ -99,6 +112,27 @@ pub(super) struct Plan {
     pub(super) steps: Vec<Step>,
 }
 
+impl Action {
+    /// Whether the model can predict the outcome while other devices' actions are in flight. Such
+    /// actions overlap. Any other waits until the devices agree with the model.
+    pub(super) fn overlaps(self) -> bool {
+        matches!(
+            self,
+            Self::Send
+                | Self::SendFile
+                | Self::SendTooLarge
+                | Self::Reply
+                | Self::React
+                | Self::Edit
+                | Self::EditTooLarge
+                | Self::Delete
+                | Self::MarkRead
+                | Self::Dismiss
+                | Self::Kill
+        )
+    }
+}
+
 impl Plan {
     pub(super) fn generate(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -111,8 +145,14 @@ impl Plan {
             sdk: Sdk::Native,
             loses_response: false,
         };
+        // Each run favors some actions, so that rare sequences occur (Groce et al., "Swarm
+        // Testing", 2012).
+        let weights = WEIGHTS.map(|(action, weight)| match action {
+            Action::Send => (action, 2 * weight),
+            _ => (action, weight * [1, 1, 1, 5][rng.random_range(0..4)]),
+        });
         let steps = (0..STEPS).map(|_| {
-            let action = WEIGHTS.choose_weighted(&mut rng, |(_, weight)| *weight);
+            let action = weights.choose_weighted(&mut rng, |(_, weight)| *weight);
             step.action = action.expect("the weights are positive").0;
             // Conflicts need several actions on the same device, chat and message.
             for index in [&mut step.device, &mut step.chat, &mut step.target] {

@@ -8,14 +8,16 @@ use anyhow::{Context as _, Result, ensure};
 use roost_client::wire::basic_auth_header;
 use roost_client::{Client, Credentials, SendOptions, Status};
 use roost_dev_cluster::SmsSink;
-use roost_proto::accounts::CreateGroupRequest;
 use roost_proto::accounts::accounts_client::AccountsClient;
+use roost_proto::accounts::{CreateGroupRequest, UpdateProfileRequest};
 use roost_test_harness::backups::Backups;
 use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 
-use super::check::{compare, compare_files};
+use super::agreement;
+use super::check::{compare, compare_files, compare_members};
 use super::link::{Link, Mode};
-use super::model::{ANN, Archive, BOB, CAROL, DeviceId, GROUP, Model, UserId};
+use super::model::{ANN, Archive, BOB, CAROL, DeviceId, GROUP, Model, UserId, profile_name};
+use super::screen::Screen;
 use super::steps::Plan;
 use crate::STEP_TIMEOUT;
 use crate::backups::account_client;
@@ -49,6 +51,7 @@ pub(super) struct World {
 
 pub(super) struct Phone {
     pub(super) device: Device,
+    pub(super) screen: Screen,
     pub(super) link: Link,
     pub(super) sdk: Sdk,
     pub(super) store: PathBuf,
@@ -87,6 +90,12 @@ impl World {
         for (user, sdk) in [ANN, ANN, BOB, BOB, CAROL].into_iter().zip(plan.sdks) {
             let id = world.next_number();
             let credentials = world.cluster.add_device(user, &format!("d{id}")).await?;
+            let profile = UpdateProfileRequest {
+                name: Some(profile_name(user)),
+                ..UpdateProfileRequest::default()
+            };
+            let account = account_client(&world.cluster, &credentials)?;
+            account.update_profile(profile).await?;
             let phone = world.open(id, sdk, Some(&credentials)).await?;
             accounts.insert(user, credentials);
             world.phones.insert(id, phone);
@@ -121,6 +130,7 @@ impl World {
         let store = self.cluster.directory().join(format!("{id}.db"));
         Ok(Phone {
             device: Device::open(sdk, &store, &link.url, credentials).await?,
+            screen: Screen::default(),
             link,
             sdk,
             store,
@@ -142,12 +152,11 @@ impl World {
         .await
     }
 
-    /// Connects a device, and waits until the server has handled its outbox.
+    /// Connects a device, without waiting for its session.
     pub(super) async fn go_online(&mut self, id: DeviceId) -> Result<()> {
         self.model.go_online(id);
         self.phone(id).link.set_mode(Mode::Open);
-        self.phone(id).device.reconnect().await?;
-        self.settle().await
+        self.phone(id).device.reconnect().await
     }
 
     /// Replaces the marker's client, which does not know that a restore has lost its producer.
@@ -165,7 +174,7 @@ impl World {
     }
 
     /// Waits until the server has answered the online devices' outboxes.
-    pub(super) async fn flush(&mut self) -> Result<()> {
+    async fn flush(&mut self) -> Result<()> {
         for id in self.online_devices() {
             self.eventually(async |world| {
                 let count = world.phone(id).device.pending_count().await?;
@@ -177,18 +186,33 @@ impl World {
         Ok(())
     }
 
-    /// Waits until the online devices agree with the model.
+    /// Waits until nothing is in flight, and the online devices agree with the model and with each
+    /// other.
     pub(super) async fn check(&mut self, includes_files: bool) -> Result<()> {
-        for id in self.online_devices() {
-            self.eventually(async |world| {
-                let device = &mut world.phones.get_mut(&id).context("no such device")?.device;
-                compare(&world.model, id, device).await?;
+        self.flush().await?;
+        self.eventually(async |world| {
+            let mut views = BTreeMap::new();
+            for id in world.online_devices() {
+                let phone = world.phones.get_mut(&id).context("no such device")?;
+                let view = compare(&world.model, world.has_restored, id, phone).await;
+                views.insert(id, view.with_context(|| format!("device {id}"))?);
                 if includes_files {
-                    compare_files(&world.model, id, device).await?;
+                    compare_files(&world.model, id, &mut phone.device).await?;
                 }
-                Ok(())
-            })
-            .await?;
+            }
+            agreement::compare(&world.model, &views)
+        })
+        .await?;
+        self.model.revising.clear();
+        Ok(())
+    }
+
+    /// Checks that a device that has just gone offline still knows the group.
+    pub(super) async fn check_offline(&mut self, id: DeviceId) -> Result<()> {
+        let user = self.model.devices[&id].user;
+        if self.model.members.contains(user) {
+            let members = self.phone(id).device.members(GROUP).await?;
+            compare_members(&self.model, &members)?;
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use roost_sdk::{ConnectionState, GroupPatch};
 use roost_test_harness::test_cluster::with_timeout;
 use serde_json::json;
 
+use super::views::{to_json, variant};
 use super::{Device, text};
 use crate::STEP_TIMEOUT;
 
@@ -66,8 +67,7 @@ impl Device {
         let code = match self {
             Self::Native(roost) => roost.create_link_code().await?.code,
             Self::TypeScript(script) => {
-                let call = json!(["accounts", "createLinkCode", {}]);
-                text(&script.call(call).await?["code"])
+                text(&script.call(json!(["createLinkCode"])).await?["code"])
             }
         };
         match other {
@@ -76,6 +76,23 @@ impl Device {
                 Ok(linking.await.map(drop)?)
             }
             Self::TypeScript(script) => script.run(json!(["linkDevice", user, code, name])).await,
+        }
+    }
+
+    /// Returns the device's number and whether it has been removed, unless it is signed out.
+    pub(crate) async fn account(&mut self) -> Result<Option<(u32, bool)>> {
+        let account = match self {
+            Self::Native(roost) => to_json(roost.account().await?)?,
+            Self::TypeScript(script) => script.call(json!(["account"])).await?,
+        };
+        let number = account["device"].as_u64();
+        Ok(number.map(|number| (number as u32, account["isRemoved"] == true)))
+    }
+
+    pub(crate) async fn remove_device(&mut self, number: u32, wipe: bool) -> Result<()> {
+        match self {
+            Self::Native(roost) => Ok(roost.remove_device(number, Some(wipe)).await?),
+            Self::TypeScript(script) => script.run(json!(["removeDevice", number, wipe])).await,
         }
     }
 
@@ -93,16 +110,15 @@ impl Device {
         }
     }
 
-    /// Applies the name and the members in `patch`.
     pub(crate) async fn change_group(&mut self, group: &str, patch: GroupPatch) -> Result<()> {
         match self {
             Self::Native(roost) => Ok(roost.change_group(group.into(), patch).await?),
             Self::TypeScript(script) => {
-                let name = patch.name.unwrap_or_default();
-                let request =
-                    json!({"group": group, "name": name, "add": patch.add, "remove": patch.remove});
-                let call = json!(["accounts", "changeGroup", request]);
-                script.run(call).await
+                let mut patch = to_json(patch)?;
+                for member in patch["roles"].as_array_mut().into_iter().flatten() {
+                    member["role"] = variant(&member["role"]).into();
+                }
+                script.run(json!(["changeGroup", group, patch])).await
             }
         }
     }
@@ -126,7 +142,7 @@ impl Device {
     pub(crate) async fn request_history(&mut self) -> Result<()> {
         match self {
             Self::Native(roost) => Ok(roost.request_history(None).await?),
-            Self::TypeScript(script) => script.run(json!(["history", "request"])).await,
+            Self::TypeScript(script) => script.run(json!(["requestHistory"])).await,
         }
     }
 
@@ -151,11 +167,11 @@ impl Device {
             }?),
             Self::TypeScript(script) => {
                 let method = match step {
-                    TransferStep::Approve => "approve",
-                    TransferStep::Confirm => "confirm",
-                    TransferStep::Dismiss => "dismiss",
+                    TransferStep::Approve => "approveHistory",
+                    TransferStep::Confirm => "confirmHistory",
+                    TransferStep::Dismiss => "dismissHistory",
                 };
-                script.run(json!(["history", method, id])).await
+                script.run(json!([method, id])).await
             }
         }
     }

@@ -64,10 +64,8 @@ impl Device {
                 Ok(())
             }
             Self::TypeScript(script) => {
-                let draft = json!({
-                    "type": "custom", "customType": custom_type, "payload": payload, "text": text,
-                });
-                script.run(json!(["send", chat, draft])).await
+                let call = json!(["sendCustom", chat, custom_type, payload, text]);
+                script.run(call).await
             }
         }
     }
@@ -157,14 +155,32 @@ impl Device {
         }
     }
 
+    pub(crate) async fn mark_read(&mut self, chat: &str) -> Result<()> {
+        match self {
+            Self::Native(roost) => Ok(roost.mark_read(chat.into()).await?),
+            Self::TypeScript(script) => script.run(json!(["markRead", chat])).await,
+        }
+    }
+
+    pub(crate) async fn dismiss_notification(&mut self, chat: &str) -> Result<()> {
+        match self {
+            Self::Native(roost) => Ok(roost.dismiss_notification(chat.into()).await?),
+            Self::TypeScript(script) => script.run(json!(["dismissNotification", chat])).await,
+        }
+    }
+
     /// Clears or deletes a chat.
     pub(crate) async fn clear(&mut self, chat: &str, is_deletion: bool) -> Result<()> {
         match self {
             Self::Native(roost) if is_deletion => Ok(roost.delete_chat(chat.into()).await?),
             Self::Native(roost) => Ok(roost.clear_chat(chat.into()).await?),
             Self::TypeScript(script) => {
-                let emptied_as = if is_deletion { "deleted" } else { "cleared" };
-                script.run(json!(["clearChat", chat, emptied_as])).await
+                let method = if is_deletion {
+                    "deleteChat"
+                } else {
+                    "clearChat"
+                };
+                script.run(json!([method, chat])).await
             }
         }
     }

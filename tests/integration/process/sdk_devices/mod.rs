@@ -9,7 +9,7 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_client::Credentials;
-use roost_sdk::{Options, Roost};
+use roost_sdk::{EventStream, Options, Roost};
 use roost_test_harness::test_cluster::{TestCluster, with_timeout};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -17,7 +17,7 @@ use tokio::process::{Child, ChildStdout, Command};
 
 pub(crate) use self::account::TransferStep;
 pub(crate) use self::chats::{Revision, Setting};
-pub(crate) use self::views::{Shown, ShownChat};
+pub(crate) use self::views::{Notification, Shown, ShownChat, Stored};
 use crate::STEP_TIMEOUT;
 use crate::doc_examples::project_root;
 
@@ -29,8 +29,14 @@ pub(crate) enum Sdk {
 
 /// A running device. Dropping it stops the device at once.
 pub(crate) enum Device {
-    Native(Roost),
+    Native(Native),
     TypeScript(Box<Script>),
+}
+
+/// A client of the native SDK, and its events.
+pub(crate) struct Native {
+    roost: Roost,
+    events: EventStream,
 }
 
 /// A process that runs `tests/browser/sdk_device.mjs`.
@@ -83,7 +89,8 @@ impl Device {
         if let Some(json) = credentials {
             roost.sign_in_with_credentials(json).await?;
         }
-        Ok(Self::Native(roost))
+        let events = roost.subscribe();
+        Ok(Self::Native(Native { roost, events }))
     }
 
     /// Stops the device without warning, and waits until its store is free.
@@ -93,6 +100,14 @@ impl Device {
             Self::TypeScript(script) => script.process.kill().await?,
         }
         Ok(())
+    }
+}
+
+impl std::ops::Deref for Native {
+    type Target = Roost;
+
+    fn deref(&self) -> &Roost {
+        &self.roost
     }
 }
 

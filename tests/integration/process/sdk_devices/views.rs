@@ -1,14 +1,16 @@
-//! What a device shows.
+//! What a device shows. Both SDKs have the same types, so one parser reads their JSON.
 
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use roost_sdk::{Chat, Content, DeliveryStatus, Message};
+use futures::FutureExt as _;
+use heck::ToLowerCamelCase as _;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{Device, text};
 
-/// A message as a device shows it.
+/// The part of a message that is the same on all devices.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Shown {
     pub(crate) id: String,
@@ -24,140 +26,216 @@ pub(crate) struct Shown {
     pub(crate) reactions: BTreeMap<String, String>,
 }
 
+/// A message on one device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Stored {
+    pub(crate) shown: Shown,
+    pub(crate) local_id: i64,
+    pub(crate) sort_key: String,
+    pub(crate) is_unread: bool,
+    pub(crate) is_imported: bool,
+}
+
 /// An entry in the chat list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShownChat {
     pub(crate) name: String,
+    pub(crate) unread: usize,
     pub(crate) is_pinned: bool,
     pub(crate) is_muted: bool,
     pub(crate) is_archived: bool,
     pub(crate) is_message_request: bool,
     pub(crate) has_left: bool,
+    pub(crate) only_admins_post: bool,
     pub(crate) is_blocked: bool,
     pub(crate) is_listed: bool,
     pub(crate) contact_name: String,
 }
 
+pub(crate) struct Notification {
+    pub(crate) chat: String,
+    pub(crate) title: String,
+    pub(crate) is_new: bool,
+    pub(crate) messages: Vec<Shown>,
+}
+
 impl Device {
     /// Returns the last `limit` messages of a chat, oldest first.
     pub(crate) async fn messages(&mut self, chat: &str, limit: u32) -> Result<Vec<Shown>> {
-        Ok(match self {
-            Self::Native(roost) => {
-                let messages = roost.get_messages(chat.into(), limit, None).await?;
-                messages.into_iter().map(Shown::from_native).collect()
-            }
-            Self::TypeScript(script) => {
-                let messages = script.list(json!(["getMessages", chat, limit])).await?;
-                messages.iter().map(Shown::from_typescript).collect()
-            }
-        })
+        let messages = self.stored(chat, limit).await?.into_iter();
+        Ok(messages.map(|message| message.shown).collect())
+    }
+
+    /// Like [`Self::messages`], with the fields that only this device has.
+    pub(crate) async fn stored(&mut self, chat: &str, limit: u32) -> Result<Vec<Stored>> {
+        let messages = match self {
+            Self::Native(roost) => to_json(roost.get_messages(chat.into(), limit, None).await?)?,
+            Self::TypeScript(script) => script.call(json!(["getMessages", chat, limit])).await?,
+        };
+        Ok(items(&messages).map(Stored::parse).collect())
+    }
+
+    pub(crate) async fn message(&mut self, chat: &str, local_id: i64) -> Result<Option<Stored>> {
+        let message = match self {
+            Self::Native(roost) => to_json(roost.get_message(chat.into(), local_id).await?)?,
+            Self::TypeScript(script) => script.call(json!(["getMessage", chat, local_id])).await?,
+        };
+        Ok(message.is_object().then(|| Stored::parse(&message)))
     }
 
     pub(crate) async fn chat(&mut self, id: &str) -> Result<ShownChat> {
-        Ok(match self {
-            Self::Native(roost) => ShownChat {
-                is_listed: roost.get_chats().await?.iter().any(|chat| chat.id == id),
-                ..ShownChat::from_native(roost.get_chat(id.into()).await?)
-            },
-            Self::TypeScript(script) => {
-                let chats = script.list(json!(["getChats"])).await?;
-                let chat = script.call(json!(["getChat", id])).await?;
-                // This is the web app's rule.
-                let is_wanted = match chat["emptiedAs"].as_str() {
-                    Some(emptied_as) => emptied_as == "cleared",
-                    None => id.starts_with("group."),
-                };
-                ShownChat {
-                    is_listed: chats.iter().any(|chat| chat["id"] == id)
-                        && (is_wanted || chat["lastMessage"].is_object()),
-                    ..ShownChat::from_typescript(&chat)
-                }
+        Ok(ShownChat::parse(&match self {
+            Self::Native(roost) => to_json(roost.get_chat(id.into()).await?)?,
+            Self::TypeScript(script) => script.call(json!(["getChat", id])).await?,
+        }))
+    }
+
+    /// Returns the ids in the chat list, which it reads in pages of two.
+    pub(crate) async fn chat_list(&mut self) -> Result<Vec<String>> {
+        let (mut ids, mut after) = (Vec::new(), None);
+        loop {
+            let page = match self {
+                Self::Native(roost) => to_json(roost.get_chats(Some(2), after, None).await?)?,
+                Self::TypeScript(script) => script.call(json!(["getChats", 2, after])).await?,
+            };
+            ids.extend(items(&page).map(|chat| text(&chat["id"])));
+            if page[1].is_null() {
+                return Ok(ids);
             }
-        })
+            after = Some(text(&page[1]["sortKey"]));
+        }
+    }
+
+    /// Returns the lowercase role of each member of a group.
+    pub(crate) async fn members(&mut self, group: &str) -> Result<BTreeMap<String, String>> {
+        let group = match self {
+            Self::Native(roost) => to_json(roost.get_group(group.into()).await?)?,
+            Self::TypeScript(script) => script.call(json!(["getGroup", group])).await?,
+        };
+        let members = items(&group["members"]);
+        Ok(members
+            .map(|it| (text(&it["user"]), variant(&it["role"])))
+            .collect())
+    }
+
+    /// Returns the action of each failure, such as `edit`.
+    pub(crate) async fn failures(&mut self) -> Result<Vec<String>> {
+        let failures = match self {
+            Self::Native(roost) => to_json(roost.get_failures().await?)?,
+            Self::TypeScript(script) => script.call(json!(["getFailures"])).await?,
+        };
+        Ok(items(&failures).map(|it| variant(&it["action"])).collect())
+    }
+
+    pub(crate) async fn take_notifications(&mut self) -> Result<Vec<Notification>> {
+        let result = match self {
+            Self::Native(roost) => to_json(roost.take_notifications().await?)?,
+            Self::TypeScript(script) => script.call(json!(["takeNotifications"])).await?,
+        };
+        let notifications = items(&result["notifications"]).map(|it| Notification {
+            chat: text(&it["chat"]),
+            title: text(&it["title"]),
+            is_new: it["isNew"] == true,
+            messages: (items(&it["messages"]).map(|it| Shown::parse(&it["message"]))).collect(),
+        });
+        Ok(notifications.collect())
+    }
+
+    /// Returns the events since the last call, in the form of the TypeScript SDK.
+    pub(crate) async fn take_events(&mut self) -> Result<Vec<Value>> {
+        let native = match self {
+            Self::Native(native) => native,
+            Self::TypeScript(script) => return script.list(json!(["takeEvents"])).await,
+        };
+        let next = || tokio::task::unconstrained(native.events.next()).now_or_never()?;
+        let events = std::iter::from_fn(next).map(|event| {
+            let mut event = to_json(event)?;
+            event["type"] = variant(&event).into();
+            Ok(event)
+        });
+        events.collect()
     }
 }
 
 impl Shown {
-    fn from_native(message: Message) -> Self {
-        let (kind, details) = match message.content {
-            Content::Text => ("text", Value::Null),
-            Content::File { metadata: file } => {
-                ("file", json!([file.name, file.mime_type, file.size_bytes]))
-            }
-            Content::Custom {
-                custom_type,
-                payload,
-            } => ("custom", json!([custom_type, payload])),
-            Content::Deleted { .. } => ("deleted", Value::Null),
-            Content::Redacted => ("redacted", Value::Null),
-            Content::Unsupported => ("unsupported", Value::Null),
-            Content::GroupChanged { .. } => ("group", Value::Null),
-            Content::Gap { .. } => ("gap", Value::Null),
-            Content::AccountChanged { .. } => ("account", Value::Null),
-        };
-        Self {
-            id: message.id,
-            kind: kind.to_owned(),
-            text: message.text,
-            details,
-            is_reply: message.reply.is_some(),
-            is_edited: message.is_edited,
-            is_queued: message.status == Some(DeliveryStatus::Queued),
-            is_rejected: message.status == Some(DeliveryStatus::Rejected),
-            reactions: message.reactions.into_iter().collect(),
-        }
-    }
-
-    fn from_typescript(message: &Value) -> Self {
+    fn parse(message: &Value) -> Self {
         let content = &message["content"];
-        let file = &content["file"];
+        let file = content.get("file").unwrap_or(&content["metadata"]);
         let reactions = message["reactions"].as_object().into_iter().flatten();
+        let (kind, status) = (variant(content), variant(&message["status"]));
         Self {
             id: text(&message["id"]),
-            kind: text(&content["type"]),
-            text: text(&content["text"]),
-            details: match content["type"].as_str() {
-                Some("file") => json!([file["name"], file["mimeType"], file["sizeBytes"]]),
-                Some("custom") => json!([content["customType"], content["payload"]]),
+            text: text(&message["text"]),
+            details: match &*kind {
+                "file" => json!([file["name"], file["mimeType"], file["sizeBytes"]]),
+                "custom" => json!([content["customType"], content["payload"]]),
                 _ => Value::Null,
             },
             is_reply: message["reply"].is_object(),
             is_edited: message["isEdited"] == true,
-            is_queued: message["status"]["type"] == "queued",
-            is_rejected: message["status"]["type"] == "rejected",
+            is_queued: status == "queued",
+            is_rejected: status == "rejected",
             reactions: reactions
                 .map(|(user, emoji)| (user.clone(), text(emoji)))
                 .collect(),
+            kind,
+        }
+    }
+}
+
+impl Stored {
+    fn parse(message: &Value) -> Self {
+        Self {
+            shown: Shown::parse(message),
+            local_id: message["localId"].as_i64().unwrap_or_default(),
+            sort_key: text(&message["sortKey"]),
+            is_unread: message["isUnread"] == true,
+            is_imported: message["isImported"] == true,
         }
     }
 }
 
 impl ShownChat {
-    fn from_native(chat: Chat) -> Self {
-        Self {
-            name: chat.profile.name,
-            is_pinned: chat.is_pinned,
-            is_muted: chat.is_muted,
-            is_archived: chat.is_archived,
-            is_message_request: chat.is_message_request,
-            has_left: chat.has_left,
-            is_blocked: chat.profile.is_blocked,
-            is_listed: false,
-            contact_name: chat.profile.contact_name,
-        }
-    }
-
-    fn from_typescript(chat: &Value) -> Self {
+    fn parse(chat: &Value) -> Self {
         Self {
             name: text(&chat["profile"]["name"]),
+            unread: chat["unread"].as_u64().unwrap_or_default() as usize,
             is_pinned: chat["isPinned"] == true,
             is_muted: chat["isMuted"] == true,
             is_archived: chat["isArchived"] == true,
             is_message_request: chat["isMessageRequest"] == true,
             has_left: chat["hasLeft"] == true,
+            only_admins_post: chat["onlyAdminsPost"] == true,
             is_blocked: chat["profile"]["isBlocked"] == true,
-            is_listed: false,
+            is_listed: chat["isListed"] == true,
             contact_name: text(&chat["profile"]["contactName"]),
         }
     }
+}
+
+/// Returns a value of the native SDK with the field names of the TypeScript SDK.
+pub(super) fn to_json(value: impl Serialize) -> Result<Value> {
+    fn rename(value: Value) -> Value {
+        let key = |key: String| match key.contains('_') {
+            true => key.to_lower_camel_case(),
+            false => key,
+        };
+        match value {
+            Value::Array(items) => items.into_iter().map(rename).collect(),
+            Value::Object(fields) => (fields.into_iter())
+                .map(|(name, value)| (key(name), rename(value)))
+                .collect(),
+            other => other,
+        }
+    }
+    Ok(rename(serde_json::to_value(value)?))
+}
+
+/// Returns the name of an enum's variant in camel case.
+pub(super) fn variant(value: &Value) -> String {
+    text(value.get("type").unwrap_or(value)).to_lower_camel_case()
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
 }
