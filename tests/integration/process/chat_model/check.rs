@@ -242,7 +242,7 @@ fn compare_state(
     let is_listed = if chat.is_deleted && !is_uncertain {
         Some(shown.iter().any(|shown| shown.is_rejected))
     } else {
-        (is_member && !is_uncertain || !shown.is_empty()).then_some(true)
+        (is_member && !chat.was_deleted || !shown.is_empty()).then_some(true)
     };
     let has_seen_group = shown.iter().any(|shown| !shown.is_rejected);
     let name = match model.users.get(chat_id) {

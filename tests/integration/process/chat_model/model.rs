@@ -61,6 +61,8 @@ pub(super) struct Chat {
     /// For a direct chat; `None` allows either value.
     is_accepted: Option<bool>,
     pub(super) is_deleted: bool,
+    /// Whether the chat has ever been deleted, so that a device without messages may not list it.
+    pub(super) was_deleted: bool,
     pub(super) name: String,
     pub(super) contact_name: String,
     /// The clock of the last message or group change.
@@ -302,6 +304,7 @@ impl Model {
         }
         chat.is_deleted = is_deletion && chat.changed_at <= up_to;
         if is_deletion {
+            chat.was_deleted = true;
             chat.settings.insert(Setting::Pinned, Some(false));
             chat.settings.insert(Setting::Archived, Some(false));
         }
