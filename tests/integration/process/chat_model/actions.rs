@@ -590,6 +590,7 @@ impl World {
 
     async fn restore(&mut self) -> Result<()> {
         self.describe("(restores)");
+        self.model.lose_read_marks();
         for id in self.online_devices() {
             self.go_offline(id).await?;
         }

@@ -51,9 +51,13 @@ fn compare_chats(model: &Model, ids: [DeviceId; 2], chats: [&[Stored]; 2]) -> Re
         if first.user != second.user || !is_live || !model.is_all_online(first.user) {
             continue;
         }
-        ensure!(left.is_unread == right.is_unread, difference());
         let mut known = model.users[first.user].messages();
-        if known.any(|it| it.shown.id == *id && !it.is_uncertain) {
+        let Some(known) = known.find(|it| it.shown.id == *id) else {
+            continue;
+        };
+        let is_alike = left.is_unread == right.is_unread;
+        ensure!(is_alike || known.has_lost_read_mark, difference());
+        if !known.is_uncertain {
             let content = |it: &Stored| (it.shown.text.clone(), it.shown.reactions.clone());
             ensure!(content(left) == content(right), difference());
         }

@@ -88,6 +88,8 @@ pub(super) struct Message {
     pub(super) is_cleared: bool,
     /// Whether a restore may have lost the message or some of its revisions.
     pub(super) is_uncertain: bool,
+    /// Whether a restore may have made the message unread on some devices.
+    pub(super) has_lost_read_mark: bool,
 }
 
 #[derive(Clone, Default)]
@@ -391,6 +393,23 @@ impl Model {
         });
     }
 
+    /// Prepares for a restore. A read mark cannot separate read messages from unread ones that are
+    /// resent ahead of them, so a device that gets them only then may show both as unread.
+    pub(super) fn lose_read_marks(&mut self) {
+        let resent = &self.backup.as_ref().expect("there is a backup").writers;
+        for device in self.devices.values().filter(|device| !device.is_online) {
+            let chats = self
+                .users
+                .entry(device.user)
+                .or_default()
+                .chats
+                .values_mut();
+            for (id, message) in chats.flat_map(|chat| &mut chat.messages) {
+                message.has_lost_read_mark |= resent.contains_key(id);
+            }
+        }
+    }
+
     /// Restores the backup while all devices are offline. Returns the members whose removal it has
     /// undone. Devices resend what they have written since, except to these members.
     pub(super) fn restore(&mut self) -> BTreeSet<UserId> {
@@ -566,6 +585,7 @@ impl Model {
                     file: file.clone(),
                     is_cleared: false,
                     is_uncertain: false,
+                    has_lost_read_mark: false,
                 };
                 chat.messages.insert(send.id.clone(), message);
                 (chat.is_deleted, chat.changed_at) = (false, clock);
