@@ -57,7 +57,9 @@ async fn only_sent_sms_count_against_the_budget() -> Result<()> {
         for _ in 0..PER_DAY {
             let request = generator.request(&kind);
             for _ in 0..2 {
-                if grpc.call(None, kind.name(), &request).await?.is_ok() {
+                let is_ok = grpc.call(None, kind.name(), &request).await?.is_ok();
+                // `SignOut` succeeds for any key, and sends no SMS.
+                if is_ok && kind.name() != "SignOut" {
                     granted_requests.insert(request.encode_to_vec());
                 }
             }

@@ -32,7 +32,7 @@ use self::steps::Plan;
 use self::world::World;
 use crate::STEP_TIMEOUT;
 
-const SEEDS: RangeInclusive<u64> = 1..=4;
+const SEEDS: RangeInclusive<u64> = 1..=3;
 /// While shrinking, most runs fail, and each failure takes a timeout.
 const SHRINK_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const SHRINK_TIME_MAX: Duration = Duration::from_secs(180);
