@@ -1,4 +1,4 @@
-/** What the app keeps in Web Storage. All of it belongs to the signed-in user. */
+/** The app's data in Web Storage. All of it belongs to the signed-in user. */
 
 import { storageName } from './base_url'
 

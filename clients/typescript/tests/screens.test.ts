@@ -1,4 +1,4 @@
-/** What surrounds messages: profiles, groups, events, retries, notifications and signing out. */
+/** Tests for profiles, groups, events, retries, notifications and signing out. */
 
 import assert from 'node:assert/strict'
 import type { TestContext } from 'node:test'

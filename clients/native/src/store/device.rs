@@ -62,7 +62,7 @@ pub(crate) struct Secrets {
     pub(crate) sign_outs: Vec<SignOut>,
 }
 
-/// What the server needs to remove a device that has deleted its key.
+/// The data that the server needs to remove a device that has deleted its key.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SignOut {
     pub(crate) user: String,

@@ -15,7 +15,7 @@ const RETRY_DELAY_MAX_MS: i64 = 5 * 60_000;
 /// Number of times that a fetch is repeated without a delay after a notice has overtaken it.
 const PROMPT_REPEATS_MAX: u32 = 3;
 
-/// What is fetched, in the order of priority.
+/// The kinds of fetches, in the order of priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Group = 0,

@@ -16,7 +16,7 @@ pub(crate) struct ReadPosition {
     pub(crate) message_ref: Option<Cursor>,
 }
 
-/// What the server should know about how far the user has read a chat.
+/// A read position to report to the server.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct ReadMark {
     pub(crate) position: ReadPosition,

@@ -1,4 +1,4 @@
-//! What is fetched and in which order, and how notices and snapshots of a group combine.
+//! The order of fetches, and how notices and snapshots of a group combine.
 
 use roost_api::{accounts as wire, v1};
 

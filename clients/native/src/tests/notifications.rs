@@ -1,4 +1,4 @@
-//! What notifications show, and the point at which `sync_notifications` returns.
+//! The content of notifications, and the point at which `sync_notifications` returns.
 
 use std::pin::pin;
 use std::time::Duration;

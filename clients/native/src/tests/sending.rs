@@ -1,4 +1,4 @@
-//! What a send tells the server, and what the user learns if it fails.
+//! The fields of a send, and the reporting of its failure.
 
 use roost_api::v1::{self, Code, Envelope, Relation};
 
