@@ -305,7 +305,7 @@ rows! {
         restore: Unchanged, export: Omit(INDEX), new_owner: Delete,
     }
     /// An entry in an access list: a peer's incarnation, the end of a mute, the time at which a
-    /// member left, or 0. A peer is also removed when that peer is erased.
+    /// member left, or 0. A peer or former member is also removed when they are erased.
     Access = 39, (owner: UserRef<'a>, list: AccessList, user: UserRef<'a>) => stored::AccessRow {
         caching: Uncached, owner: InKey, split: WithOwner, erasure: Delete, purge: Promptly,
         restore: Unchanged,
@@ -334,6 +334,12 @@ rows! {
     Inherited = 43, (user: UserRef<'a>, sender: UserHash) => Number {
         caching: Uncached, owner: InKey, split: WithOwner, erasure: Delete, purge: Lazily,
         restore: Unchanged, export: Omit(INDEX), new_owner: Delete,
+    }
+    /// The incarnation of a group that a user has left. Kept until they leave one 60 days later.
+    Departure = 44, (user: UserRef<'a>, left_ms: u64, group: UserRef<'a>) => Number {
+        caching: Uncached, owner: InKey, split: WithOwner, erasure: Delete, purge: Lazily,
+        restore: Unchanged, export: Json(export::departure),
+        new_owner: Keep("the group still has the id, and the export omits the former owner's rows"),
     }
 }
 

@@ -10,7 +10,7 @@ use roost_proto::accounts::Profile;
 use roost_proto::admin::ExportedRow;
 use roost_proto::content::{Body, Content};
 use roost_proto::storage::{
-    AccessList, AccountSettings, Entry, Media, ReadMarkRow, ReceiptRow, User,
+    AccessList, AccountSettings, Entry, Media, Number, ReadMarkRow, ReceiptRow, User,
 };
 use roost_proto::v1::{ChatState, Contact, Kind};
 use serde_json::{Value, json};
@@ -30,12 +30,21 @@ pub(crate) fn restriction(group: &str, list: AccessList, number: u64) -> Objects
     match list {
         AccessList::Mutes => object("mute", json!({ "group": group, "ends_ms": number })),
         AccessList::Bans => object("ban", json!({ "group": group })),
-        AccessList::FormerMembers => object(
-            "former_membership",
-            json!({ "group": group, "left_ms": number }),
-        ),
-        AccessList::Peers | AccessList::Unspecified => Vec::new(),
+        // A former membership is exported from the user's own `Departure` row.
+        AccessList::Peers | AccessList::FormerMembers | AccessList::Unspecified => Vec::new(),
     }
+}
+
+/// Omits the groups that earlier owners have left.
+pub(super) fn departure(user: &User, key: (String, u64, String), _: Number) -> Objects {
+    let (_, left_ms, group) = key;
+    if left_ms <= user.owner.since_ms {
+        return Vec::new();
+    }
+    object(
+        "former_membership",
+        json!({ "group": group, "left_ms": left_ms }),
+    )
 }
 
 pub(super) fn user(_: &User, user_id: String, user: User) -> Objects {

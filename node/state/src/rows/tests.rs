@@ -80,6 +80,7 @@ fn golden_keys(owner: &str) -> Vec<(Bytes, &'static str)> {
         (key(ChatState, (u, v)), "29 7500 7600"),
         (key(Withheld, (u, a, 9)), "2a 7500 aa* 0000000000000009"),
         (key(Inherited, (u, a)), "2b 7500 aa*"),
+        (key(Departure, (u, 9, v)), "2c 7500 0000000000000009 7600"),
     ]
 }
 
@@ -193,6 +194,7 @@ fn change_of_owner_applies_the_rule_of_every_row_type() {
             MessageIndex::NAME,
             InviterShare::NAME,
             Withheld::NAME,
+            Departure::NAME,
         ];
         for key in keys {
             let name = table_of(&key).unwrap().name();

@@ -10,7 +10,7 @@ use roost_proto::storage::{FormerAccount, RemoveAccount, Trim, User};
 use roost_proto::v1::Code;
 
 use super::settings::{self, LockPurpose};
-use super::{erasure_tombstone, former_devices, memberships, peers, token_revocation};
+use super::{departures, erasure_tombstone, former_devices, memberships, peers, token_revocation};
 use crate::rows;
 use crate::shard::delivery::{push_eligibility, webhooks};
 use crate::shard::engine::context::{Account, Context};
@@ -147,6 +147,9 @@ fn run_cleanup(ctx: &mut Context<'_>, user: &mut Account<'_>) -> Result<CleanupS
         } else {
             CleanupStatus::More
         });
+    }
+    if user.removed && departures::erase_step(ctx, user.id)? == Progress::More {
+        return Ok(CleanupStatus::More);
     }
     let old_user = User::clone(user);
     acks::trim_entries(ctx, user)?;

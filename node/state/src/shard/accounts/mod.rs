@@ -3,6 +3,7 @@
 pub(crate) mod app_users;
 pub(crate) mod chat_states;
 pub(crate) mod contacts;
+pub(crate) mod departures;
 pub(crate) mod devices;
 pub(crate) mod erasure_tombstone;
 pub(crate) mod former_devices;

@@ -1,6 +1,7 @@
 //! The users who have recently left a group. The deletion of a message that they were sent must
 //! still reach them: it may be in their queue or on their devices, and whoever reports a message
-//! often leaves, or is removed by its author.
+//! often leaves, or is removed by its author. An erasure deletes the record
+//! (`accounts::departures`).
 
 use roost_base::ids::UserRef;
 use roost_proto::storage::{AccessList, AccessRow, MemberRow, Recipient};
@@ -45,16 +46,21 @@ pub(crate) fn add(
     Ok(())
 }
 
-/// Forgets the membership of a user who was removed before their shard declined the invitation with
-/// this seq. They have received nothing.
-pub(crate) fn cancel(
+/// Handles the report of a user's shard that the user is not a member. In response to the
+/// invitation with this seq, it cancels a membership that has ended meanwhile, because the user has
+/// received nothing. With seq 0, their account has been erased, which cancels all.
+pub(crate) fn forget(
     ctx: &Context<'_>,
-    group: UserRef<'_>,
+    group: &mut Group<'_>,
     user: UserRef<'_>,
-    invitation_seq: u64,
+    seq: u64,
 ) -> Result<(), Error> {
-    if let Some(mut row) = ctx.txn.modify(rows::Access, (group, LIST, user))? {
-        row.seqs.retain(|it| it.first != invitation_seq);
+    if let Some(mut row) = ctx.txn.modify(rows::Access, (group.id, LIST, user))? {
+        row.seqs.retain(|it| seq != 0 && it.first != seq);
+        if row.seqs.is_empty() {
+            row.delete();
+            group.row.former_member_count = group.row.former_member_count.saturating_sub(1);
+        }
     }
     Ok(())
 }

@@ -302,7 +302,7 @@ pub(crate) fn handle_response(
     id: UserRef<'_>,
     response: &GroupResponse,
 ) -> Result<Disposition, Error> {
-    let group = Group::borrow(ctx, id)?;
+    let mut group = Group::borrow(ctx, id)?;
     if !group.row.existed() || group.row.incarnation != response.incarnation {
         remove_unlisted(ctx, id, response.incarnation, &response.joined)?;
         return Ok(Disposition::Dropped);
@@ -313,6 +313,10 @@ pub(crate) fn handle_response(
         .map(|member| member.member_number)
         .collect();
     group_receipts::drop_recipients(ctx, id, response.incarnation, response.message_ref, &absent)?;
+    for member in &response.non_members {
+        let user = UserRef::new(&member.user);
+        former_members::forget(ctx, &mut group, user, response.message_ref)?;
+    }
     let mut draft = group.draft();
     let mut unlisted = Vec::new();
     for member in &response.joined {
@@ -335,8 +339,6 @@ pub(crate) fn handle_response(
         if draft.member_mut(member).is_some() {
             notice.by.clone_from(&member.user);
             draft.remove(UserRef::new(&member.user));
-        } else {
-            former_members::cancel(ctx, id, UserRef::new(&member.user), response.message_ref)?;
         }
     }
     draft.ensure_owner();

@@ -8,6 +8,7 @@ use roost_proto::storage::{GroupMessage, GroupResponse, Membership, Recipient};
 use roost_proto::v1::{Envelope, GroupNotice, Kind, Notice, notice};
 
 use super::fan_out;
+use crate::shard::accounts::departures;
 use crate::shard::accounts::memberships::{self, Member};
 use crate::shard::delivery::inbox;
 use crate::shard::engine::context::{Account, Context};
@@ -117,9 +118,12 @@ fn update_membership(
     let row = match membership {
         Membership::Former => return Ok(true),
         Membership::Leave => {
-            let row = memberships::find(ctx, user.id, member)?;
-            let removed = row.map(|row| memberships::remove(ctx, user.id, member.group, row));
-            return Ok(removed.transpose()?.is_some());
+            let Some(row) = memberships::find(ctx, user.id, member)? else {
+                return Ok(false);
+            };
+            memberships::remove(ctx, user.id, member.group, row)?;
+            departures::add(ctx, user.id, member)?;
+            return Ok(true);
         }
         Membership::Join => memberships::join(ctx, user, member, change)?,
         Membership::Unchanged | Membership::Check => {

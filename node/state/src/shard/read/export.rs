@@ -24,8 +24,8 @@ pub fn export(reader: &Reader<'_>, request: &ExportUser) -> Result<UserExport, s
     export_page(reader, UserRef::new(&request.user), &request.page_token)
 }
 
-/// Returns a page of the user's bans, mutes and former memberships in this shard's groups. They
-/// have no index, because exports are rare.
+/// Returns a page of the user's bans and mutes in this shard's groups. They have no index, because
+/// exports are rare.
 pub fn export_restrictions(
     reader: &Reader<'_>,
     request: &ExportUser,

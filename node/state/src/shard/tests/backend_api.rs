@@ -672,9 +672,10 @@ fn emptied_group_keeps_no_invitation_or_name_and_spares_a_successor() {
     );
     shard.execute(remove_from_forum(ANN, ANN)).unwrap();
     shard.now_ms += 1;
-    for user in [ANN, EVE] {
-        run(&mut shard, remove_account(user));
-    }
+    run(&mut shard, remove_account(ANN));
+    shard.execute(remove_from_forum(EVE, EVE)).unwrap();
+    shard.drain_outbox();
+    shard.ack(EVE, 1, shard.user(EVE).queue.last_seq()).unwrap();
     shard.add(ANN, "phone");
     let join = in_group(FORUM, ANN, Action::Join("code".into()));
     assert_eq!(shard.execute(join), Err(Code::NotFound));

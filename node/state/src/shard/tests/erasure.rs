@@ -1,13 +1,26 @@
 //! After an account is erased, only a keyed hash of its user id remains.
 
-use roost_proto::storage::Trim;
+use proptest::prelude::*;
+use roost_proto::peer::ExportUser;
+use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
+use roost_proto::storage::{GroupEdit, SetBlocked, Trim};
 use roost_proto::v1::Code;
 
+use super::sign_up::{register, request_pin, with_correct_pin};
 use crate::rows::{self, View as _};
+use crate::shard::read;
 
 use crate::testing::erasure_fixture::{ANN, contains_ann, fetch_remaining, remove_ann};
 use crate::testing::shard_fixture::*;
+
+/// Returns the type of each row that has Ann's id in its key or value.
+fn rows_with_ann(shard: &Shard) -> Vec<&'static str> {
+    let rows = shard.rows().into_iter();
+    rows.filter(|(key, value)| contains_ann(key) || contains_ann(value))
+        .map(|(key, _)| rows::table_of(&key).unwrap().name())
+        .collect()
+}
 
 /// After Ann's account is removed, her id appears only in the messages and receipts that Bob has
 /// not fetched yet. The test searches all keys and values before and after Bob fetches them.
@@ -15,13 +28,6 @@ use crate::testing::shard_fixture::*;
 fn erased_user_appears_only_in_undelivered_items() {
     let mut shard = Shard::empty();
     remove_ann(&mut shard, &mut |_| ());
-    let rows_with_ann = |shard: &Shard| -> Vec<String> {
-        let rows = shard.rows().into_iter();
-        let rows_with_ann = rows.filter(|(key, value)| contains_ann(key) || contains_ann(value));
-        rows_with_ann
-            .map(|(key, _)| rows::table_of(&key).unwrap().name().to_owned())
-            .collect()
-    };
     assert_eq!(rows_with_ann(&shard), ["Entry row", "Outbox row"]);
     fetch_remaining(&mut shard);
     assert_eq!(rows_with_ann(&shard), [""; 0]);
@@ -59,4 +65,87 @@ fn multi_step_removal_ends_in_erasure() {
     assert_eq!((bob.incarnation, bob.devices[0].device), (2, 2));
     let key = shard.machine.secret.user_hash("bob");
     assert_eq!(shard.reader().get(rows::FormerAccount, key).unwrap(), None);
+}
+
+fn edit_group(by: &str, add: &[&str], remove: &[&str]) -> Command {
+    let edit = GroupEdit {
+        add: add.iter().map(ToString::to_string).collect(),
+        remove: remove.iter().map(ToString::to_string).collect(),
+        ..GroupEdit::default()
+    };
+    in_group(GROUP, by, Action::Edit(edit))
+}
+
+proptest! {
+    /// Ann's memberships overlap with the responses between the shards, with changes of her account
+    /// and with time. Alice then fetches the notices that name Ann.
+    #[test]
+    fn no_group_keeps_the_id_of_an_erased_account(
+        steps in prop::collection::vec(0..13, 0..24),
+    ) {
+        let mut shard = Shard::new();
+        shard.add(ANN, "phone");
+        shard.execute(create_group(GROUP, "alice", &[ANN])).unwrap();
+        for (number, step) in (0..).zip(steps) {
+            match step {
+                0..3 => drop(shard.apply_one(edit_group("alice", &[ANN], &[]))),
+                3 | 4 => drop(shard.apply_one(edit_group("alice", &[], &[ANN]))),
+                5 => drop(shard.apply_one(edit_group(ANN, &[], &[ANN]))),
+                6 => drop(shard.apply_one(remove_account(ANN))),
+                7 => drop(shard.apply_one(Command::SetBlocked(SetBlocked {
+                    user: ANN.into(),
+                    by_device: 1,
+                    peer: "alice".into(),
+                    blocked: true,
+                }))),
+                // The number has a new owner, or its account is created again.
+                8 if request_pin(&mut shard, number, number.into()).is_ok() => {
+                    register(&mut shard, with_correct_pin(number, number)).unwrap();
+                }
+                9 => {
+                    shard.drain_outbox();
+                    shard.advance_days(20);
+                    shard.run_jobs();
+                }
+                _ => shard.relay_outbox(),
+            }
+        }
+        shard.execute(remove_account(ANN)).unwrap();
+        shard.drain_outbox();
+        shard.ack("alice", 1, shard.user("alice").queue.last_seq()).unwrap();
+        shard.drain_outbox();
+        let mut rows = rows_with_ann(&shard);
+        // A PIN that waits to be sent names its number.
+        rows.retain(|&name| name != "Job row");
+        prop_assert_eq!(rows, [""; 0]);
+    }
+}
+
+#[test]
+fn export_lists_only_the_recent_departures_of_the_current_owner() {
+    let mut shard = Shard::new();
+    shard.add(ANN, "phone");
+    shard.execute(create_group(GROUP, "alice", &[])).unwrap();
+    let exported = |shard: &Shard| {
+        let request = ExportUser {
+            user: ANN.into(),
+            ..ExportUser::default()
+        };
+        let rows = read::export(&shard.reader(), &request).unwrap().rows;
+        rows.iter()
+            .filter(|it| it.kind == "former_membership")
+            .count()
+    };
+    for (days, expected) in [(1, 1), (40, 2), (40, 2)] {
+        shard.advance_days(days);
+        shard.execute(edit_group("alice", &[ANN], &[])).unwrap();
+        shard.execute(edit_group(ANN, &[], &[ANN])).unwrap();
+        shard.drain_outbox();
+        assert_eq!(exported(&shard), expected);
+    }
+    // A device that was recently added keeps the account from counting as abandoned.
+    shard.add(ANN, "tablet");
+    request_pin(&mut shard, 1, 1).unwrap();
+    register(&mut shard, with_correct_pin(1, 1)).unwrap();
+    assert_eq!((exported(&shard), shard.all(rows::Departure).len()), (0, 2));
 }
