@@ -83,7 +83,7 @@ pub(crate) struct Changes {
     pub(crate) failures: Vec<Failure>,
     pub(crate) has_history_changed: bool,
     pub(crate) needs_reload: bool,
-    /// What was read, and is missing or outdated.
+    /// The profiles and groups that were read, and are missing or outdated.
     pub(crate) wanted: BTreeSet<Fetch>,
     /// Number of instructions that SQLite has executed.
     #[cfg(test)]

@@ -189,7 +189,7 @@ impl Avatar {
         // Other devices would discard it.
         if safe_thumbnail(&self.bytes).len() != self.bytes.len() {
             return Err(Error::invalid(
-                "an avatar must be a still JPEG, PNG or WebP image of at most 1,024 × 1,024 pixels",
+                "an avatar must be a still JPEG, PNG or WebP image of at most 1,024 × 1,024 px",
             ));
         }
         Ok(())

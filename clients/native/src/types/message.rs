@@ -75,7 +75,7 @@ pub struct Failure {
     pub id: i64,
     /// The id of the user or group.
     pub chat: String,
-    /// What has failed.
+    /// The action that has failed.
     pub action: FailedAction,
     /// The message concerned, if it was on this device.
     pub local_id: Option<i64>,

@@ -1,4 +1,4 @@
-//! What a device shows. Both SDKs have the same types, so one parser reads their JSON.
+//! The views of a device. Both SDKs have the same types, so one parser reads their JSON.
 
 use std::collections::BTreeMap;
 
