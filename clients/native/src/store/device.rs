@@ -99,6 +99,11 @@ impl Store {
 }
 
 impl DeviceState {
+    /// Whether the device has signed in again, and has not had a session since.
+    pub(super) fn is_returning(&self) -> bool {
+        self.previous_cursor.is_some() && self.first_session_ms == 0
+    }
+
     pub(super) fn identity(&self) -> Identity {
         Identity {
             user: self.account.user.clone(),

@@ -17,6 +17,11 @@ impl Transaction<'_> {
     pub(crate) fn notifications(&self) -> Result<Vec<ChatNotification>> {
         const ALERTING: &str = "WHERE NOT is_muted AND id != ?
             AND id IN (SELECT chat FROM messages INDEXED BY unread WHERE is_unread)";
+        // A device without a queue would not learn that a message was read or deleted.
+        let device = self.device()?;
+        if device.account.is_removed || device.is_returning() {
+            return Ok(Vec::new());
+        }
         let mut chats = self.select_chats(ALERTING, [SYSTEM_CHAT])?;
         chats.sort_by_key(|chat| Reverse(chat.timestamp_ms));
         let mut notifications = Vec::new();

@@ -28,6 +28,7 @@ impl Transaction<'_> {
             [oldest_ms - clamp(welcome.ttl_max_ms)],
         )?;
         self.reject_oversized_edits(welcome.body_bytes_max)?;
+        self.forget_unread_if_missed(welcome.cursor.map(Into::into))?;
         let restores: Vec<_> = welcome
             .restores
             .iter()

@@ -107,6 +107,19 @@ impl Transaction<'_> {
         self.put_chat(&chat)
     }
 
+    /// Handles a session that starts after `cursor`. If other devices have consumed entries while
+    /// this one was removed, its unread messages may have been read or deleted since. They then
+    /// stop being unread here, without a read mark.
+    pub(super) fn forget_unread_if_missed(&self, cursor: Option<Cursor>) -> Result<()> {
+        let device = self.device()?;
+        if device.is_returning() && cursor > device.previous_cursor {
+            for chat in self.chat_rows()? {
+                self.clear_unread(&chat.id, device.previous_cursor)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Clears the flags of all messages, or of those up to a queue position. Returns whether any
     /// was set.
     pub(super) fn clear_unread(&self, chat: &str, up_to: Option<Cursor>) -> Result<bool> {

@@ -5,9 +5,14 @@
 
 import { NotSignedInError, ServerError } from '../core/errors.js'
 import { isGroup } from '../core/ids.js'
-import type { ChatRow, ReadTransaction, WriteTransaction } from '../core/store.js'
+import {
+  type ChatRow,
+  getMetadata,
+  type ReadTransaction,
+  type WriteTransaction,
+} from '../core/store.js'
 import type { ChatNotification, SyncResult } from '../core/types.js'
-import { unreadIn, updateAlerts } from '../core/unread.js'
+import { getReturningCursor, unreadIn, updateAlerts } from '../core/unread.js'
 import type { ClientContext } from './context.js'
 import { Views, withAddress } from './views.js'
 
@@ -30,7 +35,9 @@ export function take(context: ClientContext, isComplete: boolean): Promise<SyncR
   return context.store.write(async (tx) => {
     const chats = await alertingChats(tx)
     const notifications: ChatNotification[] = []
-    for (const chat of chats.sort((a, b) => b.timestampMs - a.timestampMs))
+    // A device without a queue would not learn that a message was read or deleted.
+    const isDetached = (await getMetadata(tx, 'isRemoved')) || (await getReturningCursor(tx))
+    for (const chat of isDetached ? [] : chats.sort((a, b) => b.timestampMs - a.timestampMs))
       notifications.push(...[(await takeNotification(tx, chat)) ?? []].flat())
     return { isComplete, badgeCount: countUnread(chats), notifications }
   })

@@ -30,6 +30,7 @@ import {
   type WriteTransaction,
 } from './store.js'
 import type { Content, Cursor } from './types.js'
+import { forgetUnreadIfMissed } from './unread.js'
 
 /** Messages accepted up to this long before a backup are also resent, to allow for clock skew. */
 const CLOCK_SKEW_MARGIN_MS = 300_000
@@ -52,6 +53,7 @@ export async function applyWelcome(
     setMetadata(tx, 'serverHistoryMs', historyMs)
   if (welcome.acceptsReports !== ((await getMetadata(tx, 'acceptsReports')) ?? false))
     setMetadata(tx, 'acceptsReports', welcome.acceptsReports)
+  if (welcome.cursor) await forgetUnreadIfMissed(tx, fromWire(welcome.cursor))
   if (!(await getMetadata(tx, 'firstSessionMs')))
     setMetadata(tx, 'firstSessionMs', Number(welcome.serverTimeMs))
   const ownerSinceMs = Number(welcome.ownerSinceMs)

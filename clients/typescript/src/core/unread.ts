@@ -5,7 +5,14 @@
 
 import { END } from './order.js'
 import { covers } from './session.js'
-import type { AlertState, ChatRow, KeyRange, WriteTransaction } from './store.js'
+import {
+  type AlertState,
+  type ChatRow,
+  getMetadata,
+  type KeyRange,
+  type ReadTransaction,
+  type WriteTransaction,
+} from './store.js'
 import type { Cursor } from './types.js'
 
 /** Returns the range of a chat's unread messages, in their order. */
@@ -27,12 +34,32 @@ export async function applyReadElsewhere(
   chat: ChatRow,
   upTo: Cursor,
 ): Promise<void> {
-  for (const message of await tx.scan('messages', unreadIn(chat.id)))
-    if (message.queuePosition && covers(upTo, message.queuePosition))
-      tx.put('messages', { ...message, isUnread: false })
+  await clearUnread(tx, chat.id, upTo)
   if (!chat.readElsewhere || covers(upTo, chat.readElsewhere)) chat.readElsewhere = upTo
   if (chat.lastIncoming && covers(upTo, chat.lastIncoming.queuePosition))
     chat.readPosition = chat.lastIncoming
+}
+
+/** Returns the former cursor of a device that has signed in again, until its first session. */
+export async function getReturningCursor(tx: ReadTransaction): Promise<Cursor | undefined> {
+  return (await getMetadata(tx, 'firstSessionMs')) ? undefined : getMetadata(tx, 'previousCursor')
+}
+
+/**
+ * Handles a session that starts after `cursor`. If other devices have consumed entries while this
+ * one was removed, its unread messages may have been read or deleted since. They then stop being
+ * unread here, without a read mark.
+ */
+export async function forgetUnreadIfMissed(tx: WriteTransaction, cursor: Cursor): Promise<void> {
+  const previous = await getReturningCursor(tx)
+  if (!previous || covers(previous, cursor)) return
+  for (const { id } of await tx.scan('chats')) await clearUnread(tx, id, previous)
+}
+
+async function clearUnread(tx: WriteTransaction, chat: string, upTo: Cursor): Promise<void> {
+  for (const message of await tx.scan('messages', unreadIn(chat)))
+    if (message.queuePosition && covers(upTo, message.queuePosition))
+      tx.put('messages', { ...message, isUnread: false })
 }
 
 /** Changes the record of a chat's notifications on this device. */

@@ -9,7 +9,7 @@ use roost_test_harness::cli_runner;
 
 use super::check::MESSAGES_MAX;
 use super::link::Mode;
-use super::model::{ANN, BOB, CAROL, ChatId, Content, DeviceId, GROUP, UserId};
+use super::model::{ANN, BOB, CAROL, ChatId, Content, DeviceId, GROUP, Model, UserId};
 use super::steps::{Action, Step};
 use super::world::{LOCK, World};
 use crate::sdk_devices::{Device, Revision, Sdk, Setting, Shown, Stored, TransferStep};
@@ -448,11 +448,16 @@ impl World {
     }
 
     async fn add_device(&mut self, step: Step, actor: Actor) -> Result<()> {
-        let id = self.next_number();
-        let user = actor.user;
-        self.describe(format!("adds {id} on {:?}", step.sdk));
-        let mut phone = self.open(id, step.sdk, None).await?;
-        let name = format!("d{id}");
+        let (number, user) = (self.next_number(), actor.user);
+        let mut removed = self.model.removed.iter();
+        let removed = removed.find(|(_, it)| it.user == user && step.action == Action::Link);
+        let id = removed.map_or(number, |(id, _)| *id);
+        let mut phone = match self.phones.remove(&id) {
+            Some(phone) => phone,
+            None => self.open(id, step.sdk, None).await?,
+        };
+        self.describe(format!("adds {id} on {:?}", phone.sdk));
+        let name = format!("d{number}");
         if let Action::Register { has_lock } = step.action {
             // A lock that is not active yet does not stop a stranger.
             let lock = if has_lock { LOCK } else { "" };
@@ -463,8 +468,10 @@ impl World {
             self.model.register(id, user, has_lock);
             self.registered.push(user);
             self.archives.retain(|(owner, ..)| *owner != user);
-            let devices = &self.model.devices;
-            self.phones.retain(|id, _| devices.contains_key(id));
+            let Model {
+                devices, removed, ..
+            } = &self.model;
+            (self.phones).retain(|id, _| devices.contains_key(id) || removed.contains_key(id));
         } else {
             let device = &mut self.phone(actor.id).device;
             device.link(&mut phone.device, user, &name).await?;
@@ -501,8 +508,15 @@ impl World {
             Ok(())
         })
         .await?;
-        self.model.devices.remove(&id);
-        self.phones.remove(&id);
+        self.model.mark_synced(id);
+        let state = self.model.devices.remove(&id);
+        if wipe {
+            self.phones.remove(&id);
+        } else {
+            self.model.removed.extend(state.map(|state| (id, state)));
+            let notifications = self.phone(id).device.take_notifications().await?;
+            ensure!(notifications.is_empty(), "a removed device notifies");
+        }
         Ok(true)
     }
 

@@ -149,6 +149,13 @@ fn compare_messages(
             "{:?} has is_unread = {is_unread}",
             label()
         );
+        let is_settled = message.shown.kind == "deleted"
+            || message.is_unread == Some(false) && !message.has_lost_read_mark;
+        ensure!(
+            !(*is_unread && is_settled && is_synced && device.kept.contains(&shown.id)),
+            "{:?} was read or deleted, but is unread after signing in again",
+            label()
+        );
         let is_exact = device.held.contains(&shown.id)
             && !(device.stale.contains(&shown.id) || model.contested.contains(&shown.id));
         let mut shown = shown.clone();

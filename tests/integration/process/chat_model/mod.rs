@@ -31,6 +31,7 @@ use anyhow::{Context as _, Result, bail};
 use self::steps::Plan;
 use self::world::World;
 use crate::STEP_TIMEOUT;
+use crate::sdk_devices::Sdk;
 
 const SEEDS: RangeInclusive<u64> = 1..=3;
 /// While shrinking, most runs fail, and each failure takes a timeout.
@@ -54,6 +55,17 @@ async fn devices_agree_with_the_model() -> Result<()> {
                 "ROOST_MODEL_SEEDS={seed}:\n{}",
                 shrink(failure).await?.report
             );
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn device_that_signs_in_again_agrees_with_the_model() -> Result<()> {
+    for sdk in [Sdk::Native, Sdk::TypeScript] {
+        if let Some(failure) = run(Plan::signing_in_again(sdk), STEP_TIMEOUT).await? {
+            bail!("{}", failure.report);
         }
     }
     Ok(())

@@ -24,6 +24,8 @@ pub(super) struct Model {
     pub(super) has_history: bool,
     pub(super) users: BTreeMap<UserId, User>,
     pub(super) devices: BTreeMap<DeviceId, DeviceState>,
+    /// The devices that were removed, but have kept their chats.
+    pub(super) removed: BTreeMap<DeviceId, DeviceState>,
     pub(super) members: BTreeSet<UserId>,
     /// The members, other than Ann, who are admins.
     pub(super) admins: BTreeSet<UserId>,
@@ -100,7 +102,9 @@ pub(super) struct DeviceState {
     pub(super) held: BTreeSet<MessageId>,
     /// The part of `held` whose files the server keeps for this device.
     pub(super) received: BTreeSet<MessageId>,
-    /// Messages from an archive that was older than their last revision.
+    /// The part of `held` that the device had before it signed in again.
+    pub(super) kept: BTreeSet<MessageId>,
+    /// Messages whose last revision is newer than their archive, or than the device's removal.
     pub(super) stale: BTreeSet<MessageId>,
     pub(super) rejected: BTreeSet<MessageId>,
     /// The kinds of the device's revisions that the server has rejected.
@@ -152,17 +156,21 @@ pub(super) fn profile_name(user: &str) -> String {
 }
 
 impl Model {
-    /// Adds an online device.
+    /// Adds an online device, which may be one that was removed.
     pub(super) fn link(&mut self, id: DeviceId, user: UserId) {
+        let mut device = self.removed.remove(&id).unwrap_or_default();
+        (device.user, device.is_online) = (user, true);
+        device.kept.clone_from(&device.held);
+        device.received.clear();
         let account = self.users.entry(user).or_default();
-        let history = (account.messages())
-            .filter(|it| self.has_history && it.accepted_at > account.registered_at);
-        let device = DeviceState {
-            user,
-            is_online: true,
-            held: history.map(|message| message.shown.id.clone()).collect(),
-            ..DeviceState::default()
-        };
+        for message in account.messages() {
+            let id = &message.shown.id;
+            if self.has_history && message.accepted_at > account.registered_at {
+                device.held.insert(id.clone());
+            } else if device.held.contains(id) && message.revised_at > device.synced_at {
+                device.stale.insert(id.clone());
+            }
+        }
         self.devices.insert(id, device);
     }
 
@@ -170,6 +178,7 @@ impl Model {
     /// same person.
     pub(super) fn register(&mut self, id: DeviceId, user_id: UserId, has_lock: bool) {
         self.devices.retain(|_, device| device.user != user_id);
+        self.removed.retain(|_, device| device.user != user_id);
         let user = self.users.entry(user_id).or_default();
         user.registered_at = self.clock;
         user.hidden_from.extend([ANN, BOB, CAROL]);
@@ -378,6 +387,9 @@ impl Model {
             let is_outdated = source.stale.contains(id) || message.revised_at > source.synced_at;
             if is_outdated && !device.held.contains(id) {
                 device.stale.insert(id.clone());
+            }
+            if !is_outdated && source.held.contains(id) {
+                device.stale.remove(id);
             }
             if source.held.contains(id) && message.accepted_at <= source.synced_at {
                 device.held.insert(id.clone());

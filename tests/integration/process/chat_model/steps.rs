@@ -37,6 +37,7 @@ pub(super) enum Action {
     TogglePostingRule,
     ToggleOnline,
     Kill,
+    /// Links a device. It has the store of one that was removed, if there is one.
     Link,
     RemoveDevice {
         wipe: bool,
@@ -79,8 +80,8 @@ const WEIGHTS: [(Action, u32); 35] = [
     (Action::TogglePostingRule, 1),
     (Action::ToggleOnline, 14),
     (Action::Kill, 2),
-    (Action::Link, 3),
-    (Action::RemoveDevice { wipe: false }, 1),
+    (Action::Link, 4),
+    (Action::RemoveDevice { wipe: false }, 3),
     (Action::RemoveDevice { wipe: true }, 1),
     (Action::Transfer, 3),
     (Action::Export, 4),
@@ -134,6 +135,36 @@ impl Action {
 }
 
 impl Plan {
+    /// Returns a sequence that random runs rarely have. While one of Ann's devices is removed, one of
+    /// its unread messages is deleted and the other is read. It then signs in again, and gets a
+    /// transfer.
+    pub(super) fn signing_in_again(sdk: Sdk) -> Self {
+        // The second index is one of Bob's devices both before and after the removal.
+        let [ann, bob] = [0, 2];
+        let steps = [
+            (bob, Action::Send),
+            (bob, Action::Send),
+            (ann, Action::RemoveDevice { wipe: false }),
+            (bob, Action::Delete),
+            (ann, Action::MarkRead),
+            (ann, Action::Link),
+            (ann, Action::Transfer),
+        ];
+        let steps = steps.map(|(device, action)| Step {
+            action,
+            device,
+            chat: 1,
+            target: 0,
+            sdk,
+            loses_response: false,
+        });
+        Self {
+            has_history: false,
+            sdks: [sdk; 5],
+            steps: steps.into(),
+        }
+    }
+
     pub(super) fn generate(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let sdk = |rng: &mut StdRng| [Sdk::Native, Sdk::TypeScript][rng.random_range(0..2)];
