@@ -186,6 +186,7 @@ export function mirrorUnread(roost: Roost): void {
       })
       .catch(console.warn)
   }
-  roost.subscribe(({ type }) => (type === 'changed' || type === 'reload') && schedule())
+  // A device that is removed loses its notifications.
+  roost.subscribe(({ type }) => ['changed', 'reload', 'connection'].includes(type) && schedule())
   schedule()
 }

@@ -231,7 +231,7 @@ export const de: Strings = {
     deviceAdded: (device) => `Das Gerät „${device}“ wurde hinzugefügt`,
     deviceRemoved: (device) => `Das Gerät „${device}“ wurde entfernt`,
     signedInAgain: () =>
-      'Dieser Browser hat sich neu angemeldet. Nachrichten, die deine anderen Geräte inzwischen erhalten haben, fehlen hier.',
+      'Dieser Browser hat sich neu angemeldet. Nachrichten, Änderungen und Löschungen, die deine anderen Geräte inzwischen erhalten haben, können hier fehlen. Hole deine Chats von einem anderen Gerät, um aufzuholen.',
     lockSet: () => 'Die Registrierungssperre wurde eingeschaltet',
     lockRemoved: () => 'Die Registrierungssperre wurde ausgeschaltet',
   },

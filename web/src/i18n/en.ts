@@ -226,7 +226,7 @@ export const en = {
     deviceAdded: (device: string) => `The device “${device}” was added`,
     deviceRemoved: (device: string) => `The device “${device}” was removed`,
     signedInAgain: () =>
-      'This browser signed in again. Messages that your other devices received in the meantime are not shown here.',
+      'This browser signed in again. Messages, edits and deletions that your other devices received in the meantime may be missing here. To catch up, get your chats from another device.',
     lockSet: () => 'The registration lock was turned on',
     lockRemoved: () => 'The registration lock was turned off',
   },
