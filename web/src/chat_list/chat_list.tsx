@@ -34,6 +34,9 @@ export function ChatList(props: {
   const inbox = useChatPages(PAGE_SIZE, false)
   const archive = useChatPages(PAGE_SIZE, true)
   const { chats = [], loadMore } = (isArchive ? archive : inbox) ?? {}
+  const archiveLink = !isArchive && inbox && archive && <ArchiveLink {...archive} />
+  // The end of a long list moves away with each page that loads.
+  const isLong = chats.length >= PAGE_SIZE || loadMore !== undefined
   return (
     <>
       <header>
@@ -71,6 +74,7 @@ export function ChatList(props: {
               </a>
             </li>
           )}
+          {isLong && archiveLink}
           {chats.map((chat) => (
             <ChatListItem
               key={chat.id}
@@ -81,7 +85,7 @@ export function ChatList(props: {
             />
           ))}
           {loadMore && <ListEnd onNear={loadMore} />}
-          {!isArchive && inbox && archive && <ArchiveLink {...archive} />}
+          {!isLong && archiveLink}
         </ul>
       )}
     </>

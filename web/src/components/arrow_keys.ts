@@ -8,7 +8,9 @@ export const arrowKeyNavigation =
   (selector: string) =>
   (event: KeyboardEvent<HTMLElement>): void => {
     const step = { ArrowUp: -1, ArrowDown: 1 }[event.key]
-    if (!step) return
+    // A row's dialog has its own use for the keys.
+    const dialog = (event.target as Element).closest('dialog')
+    if (!step || (dialog && !dialog.contains(event.currentTarget))) return
     const rows = [...event.currentTarget.querySelectorAll<HTMLElement>(selector)]
     const index = rows.findIndex((row) => row.contains(event.target as Node))
     rows[index < 0 ? rows.length - 1 : index + step]?.focus()

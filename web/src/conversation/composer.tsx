@@ -118,9 +118,14 @@ export function Composer(props: {
       await sendSubmission(roost, chat.id, submission, attachments.remove)
       // Flush synchronously: a keystroke before the next render would bring the old text back.
       flushSync(() => setText((current) => stripPrefix(current, submission.text)))
+      const sentText = submission.text
       submission.text = ''
-      // The stored draft may be an earlier state of the text, which sending does not clear.
-      if (mode?.type !== 'edit') saveDraft(unsubmittedText(textarea.current?.value ?? ''))
+      // The stored draft may be an earlier state of the text, which sending does not clear. If the
+      // composer has closed meanwhile, it may instead be what the user typed next.
+      const isOutdated =
+        textarea.current || sentText.startsWith((await roost.getChat(chat.id)).draft)
+      if (mode?.type !== 'edit' && isOutdated)
+        saveDraft(unsubmittedText(textarea.current?.value ?? ''))
       if (submission.mode) onDone()
     }
   }

@@ -1,4 +1,4 @@
-import { type RefObject, use, useEffect, useState } from 'react'
+import { type RefObject, use, useEffect, useRef, useState } from 'react'
 import type { Chat } from 'roost-sdk-js'
 import { OnScreenContext, useRoost } from '../hooks'
 
@@ -15,8 +15,12 @@ export function useReadReceipts(
   const { id, unread, lastMessage } = chat
   const lastId = lastMessage?.localId
   const [lastIdAtOpen] = useState(lastId)
+  // A queued message stays the last one, so `lastId` does not reveal every arrival.
+  const wasRead = useRef(false)
+  wasRead.current ||= unread === 0
+  const isJustOpened = lastId === lastIdAtOpen && !wasRead.current
   const isVisible = useIsDisplayed(view) && (!IS_EMBEDDED || use(OnScreenContext))
-  const shouldMarkRead = unread > 0 && isVisible && (isAtEnd || lastId === lastIdAtOpen)
+  const shouldMarkRead = unread > 0 && isVisible && (isAtEnd || isJustOpened)
   // If a message arrives right after a read mark, `shouldMarkRead` never renders as false.
   // biome-ignore lint/correctness/useExhaustiveDependencies: runs again for each new message
   useEffect(() => {

@@ -55,7 +55,8 @@ export function GroupInfo({
   const [usersToAdd, setUsersToAdd] = useState<string[]>()
   const [isLeaving, setLeaving] = useState(false)
   const group = useGroup(id)
-  const members = group?.members ?? []
+  // A former member learns of no further changes.
+  const members = (!hasLeft && group?.members) || []
   // Not even its admins can change an app group.
   const myRole = (!isAppGroup(id) && roleOf(group, me)) || 'member'
   const isAdmin = myRole !== 'member'
