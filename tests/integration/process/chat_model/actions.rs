@@ -47,6 +47,7 @@ impl World {
                 | Action::DeleteChat
                 | Action::ToggleOnline
                 | Action::Export
+                | Action::Link
                 | Action::RemoveDevice { .. }
                 | Action::Register { .. }
                 | Action::BackUpOrRestore
