@@ -142,7 +142,7 @@ fn compare_messages(
         );
         let must_be_unread = (message.is_unread)
             .map(|is_unread| is_unread && shown.kind != "deleted")
-            .filter(|is_unread| *is_unread || !message.has_lost_read_mark)
+            .filter(|_| !message.has_lost_read_mark)
             .filter(|_| is_synced && device.received.contains(&shown.id));
         ensure!(
             must_be_unread != Some(!is_unread),

@@ -90,7 +90,7 @@ pub(super) struct Message {
     pub(super) is_cleared: bool,
     /// Whether a restore may have lost the message or some of its revisions.
     pub(super) is_uncertain: bool,
-    /// Whether a restore may have made the message unread on some devices.
+    /// Whether a restore may have changed whether the message is unread, on some devices.
     pub(super) has_lost_read_mark: bool,
 }
 
@@ -406,7 +406,8 @@ impl Model {
     }
 
     /// Prepares for a restore. A read mark cannot separate read messages from unread ones that are
-    /// resent ahead of them, so a device that gets them only then may show both as unread.
+    /// resent ahead of them, so a device that gets them only then may show both as unread. Its
+    /// own repeated mark also covers what only the other devices had received before the restore.
     pub(super) fn lose_read_marks(&mut self) {
         let resent = &self.backup.as_ref().expect("there is a backup").writers;
         for device in self.devices.values().filter(|device| !device.is_online) {
