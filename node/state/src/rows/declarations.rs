@@ -337,7 +337,7 @@ rows! {
     }
     /// The incarnation of a group that a user has left. Kept until they leave one 60 days later.
     Departure = 44, (user: UserRef<'a>, left_ms: u64, group: UserRef<'a>) => Number {
-        caching: Uncached, owner: InKey, split: WithOwner, erasure: Delete, purge: Lazily,
+        caching: Uncached, owner: InKey, split: WithOwner, erasure: Delete, purge: Promptly,
         restore: Unchanged, export: Json(export::departure),
         new_owner: Keep("the group still has the id, and the export omits the former owner's rows"),
     }

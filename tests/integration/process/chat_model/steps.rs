@@ -135,8 +135,8 @@ impl Action {
 }
 
 impl Plan {
-    /// Returns a sequence that random runs rarely have. While one of Ann's devices is removed, one of
-    /// its unread messages is deleted and the other is read. It then signs in again, and gets a
+    /// Returns a sequence that random runs rarely have. While one of Ann's devices is removed, one
+    /// of its unread messages is deleted and the other is read. It then signs in again, and gets a
     /// transfer.
     pub(super) fn signing_in_again(sdk: Sdk) -> Self {
         // The second index is one of Bob's devices both before and after the removal.

@@ -18,7 +18,7 @@ use crate::time::DAY_MS;
 const RETENTION_MS: u64 = 60 * DAY_MS;
 
 /// Maximum number of departures that one command deletes.
-const STEP_ROWS_MAX: usize = 512;
+pub(crate) const STEP_ROWS_MAX: usize = 512;
 
 /// Records that a user has left a group, and deletes their expired departures.
 pub(crate) fn add(ctx: &Context<'_>, user: UserRef<'_>, member: &Member<'_>) -> Result<(), Error> {

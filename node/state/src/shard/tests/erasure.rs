@@ -4,11 +4,12 @@ use proptest::prelude::*;
 use roost_proto::peer::ExportUser;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
-use roost_proto::storage::{GroupEdit, SetBlocked, Trim};
+use roost_proto::storage::{GroupEdit, SetBlocked, Trim, job};
 use roost_proto::v1::Code;
 
 use super::sign_up::{register, request_pin, with_correct_pin};
 use crate::rows::{self, View as _};
+use crate::shard::accounts::departures::STEP_ROWS_MAX;
 use crate::shard::read;
 
 use crate::testing::erasure_fixture::{ANN, contains_ann, fetch_remaining, remove_ann};
@@ -114,11 +115,51 @@ proptest! {
         shard.drain_outbox();
         shard.ack("alice", 1, shard.user("alice").queue.last_seq()).unwrap();
         shard.drain_outbox();
-        let mut rows = rows_with_ann(&shard);
         // A PIN that waits to be sent names its number.
-        rows.retain(|&name| name != "Job row");
-        prop_assert_eq!(rows, [""; 0]);
+        let jobs = shard.all(rows::Job).into_iter();
+        let pins = jobs.filter(|(_, it)| matches!(it.job, Some(job::Job::SendPin(_))));
+        prop_assert_eq!(rows_with_ann(&shard), vec!["Job row"; pins.count()]);
     }
+}
+
+#[test]
+fn erasure_reaches_more_departures_than_fit_in_one_step() {
+    let mut shard = Shard::new();
+    shard.add(ANN, "phone");
+    shard.execute(create_group(GROUP, "alice", &[])).unwrap();
+    let leave = |shard: &mut Shard, group: &str| {
+        let edit = GroupEdit {
+            add: vec![ANN.into()],
+            ..GroupEdit::default()
+        };
+        let removal = GroupEdit {
+            remove: vec![ANN.into()],
+            ..GroupEdit::default()
+        };
+        for edit in [edit, removal] {
+            shard
+                .execute(in_group(group, "alice", Action::Edit(edit)))
+                .unwrap();
+            shard.drain_outbox();
+        }
+        shard
+            .ack("alice", 1, shard.user("alice").queue.last_seq())
+            .unwrap();
+        shard.now_ms += 1;
+    };
+    (0..STEP_ROWS_MAX).for_each(|_| leave(&mut shard, GROUP));
+    // Only the second step reaches this group.
+    shard
+        .execute(create_group("group.last", "alice", &[]))
+        .unwrap();
+    leave(&mut shard, "group.last");
+    shard.execute(remove_account(ANN)).unwrap();
+    assert_eq!(shard.all(rows::Departure).len(), 1);
+    shard
+        .execute(Command::Trim(Trim { user: ANN.into() }))
+        .unwrap();
+    shard.drain_outbox();
+    assert_eq!(rows_with_ann(&shard), [""; 0]);
 }
 
 #[test]
