@@ -429,6 +429,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         Command::RemoveAllDevices(remove) => Policy::for_subject(&remove.user).requiring_time(),
         Command::DeleteMessage(delete) => Policy::for_subject(&delete.to).requiring_time(),
         Command::Suspend(suspend) => Policy::for_subject(&suspend.user),
+        Command::WithdrawMessages(withdraw) => Policy::for_subject(&withdraw.user),
         Command::ChangeService(change) => Policy::for_subject(&change.user).requiring_time(),
         Command::ReserveSms(_)
         | Command::RunJob(_)
@@ -436,7 +437,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
         | Command::WakeDevices(_)
         | Command::RaiseFeatureLevel(_) => Policy::INTERNAL.requiring_time(),
         Command::Expire(_)
-        | Command::RevokeTokens(_)
+        | Command::ReplayLockout(_)
         | Command::OutboxTrim(_)
         | Command::PauseTrimming(_)
         | Command::SweepDedupEntries(_)
@@ -487,6 +488,7 @@ pub fn queue_count(item: &OutboxItem) -> usize {
             | Content::MemberLeft(_)
             | Content::ErasedPeer(_)
             | Content::ContactCheck(_)
+            | Content::WithdrawnSender(_)
             | Content::RecoveredShard(_),
         )
         | None => 1,

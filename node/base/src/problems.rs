@@ -135,7 +135,7 @@ codes! {
     SmsLimitReached = "sms_limit_reached", Degraded, Sound, "the-sms-limit-is-reached";
     /// A push service fails.
     PushFailing = "push_failing", Degraded, Sound, "roostpushfailing";
-    /// A service account's webhook fails.
+    /// A service account's webhook or the before-send hook fails.
     WebhookFailing = "webhook_failing", Degraded, Sound, "roostwebhooksfailing";
     /// A node keeps refusing requests or connections through no fault of the clients.
     RequestsRefused = "requests_refused", Degraded, Sound, "requests-are-refused";

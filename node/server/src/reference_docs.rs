@@ -90,6 +90,10 @@ fn format_settings() -> String {
         ("xmpp", Xmpp::documentation()),
         ("web", Web::documentation()),
         ("app", App::documentation()),
+        (
+            "before_send",
+            roost_base::config::BeforeSend::documentation(),
+        ),
         ("sms", Sms::documentation()),
         ("media", Media::documentation()),
         ("push", Push::documentation()),

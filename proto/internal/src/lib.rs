@@ -40,6 +40,14 @@ impl From<storage::outcome::Outcome> for storage::Outcome {
     }
 }
 
+impl storage::SendItem {
+    /// Marks the message as rejected by its session, and removes its content.
+    pub fn reject(&mut self, error: v1::Error) {
+        (self.body, self.relates_to, self.excluded, self.file_id) = Default::default();
+        self.rejection = Some(Box::new(error));
+    }
+}
+
 // The modules mirror the protobuf packages, because generated code refers to other packages by
 // relative path.
 mod roost {

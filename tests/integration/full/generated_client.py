@@ -6,17 +6,19 @@ import os
 import pkgutil
 
 import roost
-import roost.api.default
-from roost.models import GroupChange, NewBroadcast, NewMessage, NewMute, Recipients, UserChange
+from roost.models import (EarlierMessage, GroupChange, MessageEdit, NewBroadcast, NewMessage, NewMute, NewReaction,
+                          NewSuspension, Recipients, Typing, UserChange)
 from roost.types import File
 
 client = roost.AuthenticatedClient(os.environ["API"], os.environ["TOKEN"])
-uncalled = {module.name for module in pkgutil.iter_modules(roost.api.default.__path__)}
+packages = [importlib.import_module(f"roost.api.{tag}") for tag in "accounts files groups messages users".split()]
+modules = {module.name: package.__name__ for package in packages for module in pkgutil.iter_modules(package.__path__)}
+uncalled = set(modules)
 
 
 def call(name, /, *args, statuses=(200, 204), **kwargs):
     uncalled.discard(name)
-    operation = importlib.import_module(f"roost.api.default.{name}")
+    operation = importlib.import_module(f"{modules[name]}.{name}")
     response = operation.sync_detailed(*args, client=client, **kwargs)
     assert response.status_code in statuses, (name, response)
     return response.parsed
@@ -52,7 +54,11 @@ assert not call("get_group", "team").read_only
 assert [member.role for member in call("list_members", "team").items] == ["member", "admin"]
 assert addresses("list_user_groups", "42") == ["group:team"]
 post = call("send_message", body=NewMessage(id="1", to="group:team", text="Hello"))
+call("set_typing", body=Typing(to="group:team", is_typing=True))
+call("edit_message", "group:team", "1", body=MessageEdit(text="Hi"))
+call("react", body=NewReaction(to="group:team", message=EarlierMessage("shop", post.seq), emoji="👍"))
 call("delete_message", "team", post.seq)
+call("delete_reported_message", "shop", "group:team", post.seq)
 for action, options in [("mute", {"body": NewMute(duration_ms=60_000)}), ("ban", {})]:
     call(f"{action}_user", "team", "user:42", **options)
     assert addresses(f"list_{action}s", "team") == ["user:42"]
@@ -64,4 +70,11 @@ call("sign_out_all_devices", "42")
 assert call("list_devices", "42").items == []
 assert "message" in [item.kind for item in call("export_user", "42").items]
 call("erase_user", "42")
+
+call("suspend_account", "user:43", body=NewSuspension(withdraw_messages=True))
+assert call("get_account", "user:43").suspended
+call("resume_account", "user:43")
+call("delete_reported_file", "user:43", file.id)
+call("sign_out_account", "user:43")
+call("erase_account", "user:43")
 assert not uncalled, uncalled

@@ -32,7 +32,7 @@ async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
         "token",
         "shop",
         "--scopes",
-        "send,users,groups,moderate,export,erase",
+        "send,users,groups,moderate,export,erase,safety",
     ];
     let token_output = Cli::new(&cluster.local, cluster.directory())?
         .run(&grant)

@@ -130,8 +130,53 @@ async fn every_operation_requires_exactly_its_scope() -> Result<()> {
     cluster.finish().await
 }
 
-/// With all scopes, no operation reads or changes the account, group or file of a user who signed
-/// up by phone number. Sending works.
+/// No operation succeeds if any user that it names has never had an account.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn mistyped_user_is_an_error() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
+    let shop = api_client(&cluster, &format!("{SHOP},safety")).await?;
+    for call in ["PUT users/42", "PUT users/43", "PUT groups/42"] {
+        shop.call(1, call, json!({}), 200).await?;
+    }
+    let (typo, file) = ("user:typo", "0".repeat(32));
+    for (template, _) in operations()? {
+        let names_user = template.contains(" users/") && template != "PUT users/{id}";
+        let with_id = names_user.then(|| template.replace("{id}", "typo"));
+        let with_address = ["{user}", "{to}"]
+            .into_iter()
+            .filter(|it| template.contains(it));
+        for call in with_address
+            .map(|it| template.replace(it, typo))
+            .chain(with_id)
+        {
+            let body = call.starts_with("PATCH").then(|| json!({"text": "Hi"}));
+            let call = fill(&call, "42", "user:43", &file);
+            shop.call(1, &call, json!(body), 404).await?;
+        }
+    }
+    let earlier = json!({"from": typo, "seq": 1});
+    for (call, body) in [
+        ("PUT users/typo", json!({"suspended": true})),
+        ("PUT groups/42", json!({"remove": [typo]})),
+        ("PUT groups/42", json!({"roles": {typo: "admin"}})),
+        (
+            "POST messages",
+            json!({"id": "1", "to": typo, "text": "Hi"}),
+        ),
+        (
+            "POST reactions",
+            json!({"to": typo, "message": earlier, "emoji": ""}),
+        ),
+        ("POST typing", json!({"to": typo, "is_typing": true})),
+    ] {
+        shop.call(1, call, body, 404).await?;
+    }
+    cluster.finish().await
+}
+
+/// Without the `safety` scope, no operation reads or changes the account, group or file of a user
+/// who signed up by phone number. Sending works.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn service_can_only_send_messages_to_phone_users() -> Result<()> {
@@ -163,7 +208,7 @@ async fn service_can_only_send_messages_to_phone_users() -> Result<()> {
             let (status, body) = api_request(&url, &shop.1, &call, &change).await?;
             ensure!(!body.to_string().contains(SECRET), "{call}: {body}");
             ensure!(
-                !template.contains("{user}") || status == 400,
+                !template.contains("{user}") || [400, 403].contains(&status),
                 "{call}: {status}"
             );
         }

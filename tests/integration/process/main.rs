@@ -36,6 +36,7 @@ mod media;
 mod membership;
 mod message_content;
 mod mock_app_backend;
+mod moderation;
 mod moderation_replay;
 mod multi_device;
 mod native_sdk;

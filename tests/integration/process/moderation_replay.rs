@@ -13,7 +13,7 @@ use crate::mock_app_backend::{ApiClient, api_request};
 use crate::service_accounts::api_client;
 
 /// The texts of the messages that are deleted.
-const ABUSE: [&str; 2] = ["abuse in a group", "abuse in private"];
+const ABUSE: [&str; 3] = ["abuse in a group", "abuse in private", "withdrawn spam"];
 
 /// Returns everything that the backend can see of the moderated users and groups.
 async fn observe(shop: &ApiClient<'_>) -> Result<Value> {
@@ -28,6 +28,8 @@ async fn observe(shop: &ApiClient<'_>) -> Result<Value> {
         "groups/closed",
         "users/annabel/peers",
         "users/evelyn/peers",
+        "accounts/user:latecomer",
+        "accounts/spammer",
     ] {
         state[path] = json!(get(path).await?);
     }
@@ -40,8 +42,10 @@ async fn observe(shop: &ApiClient<'_>) -> Result<Value> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn restored_cluster_is_as_moderated_as_the_original() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(1).shards(2)).await?;
-    let shop = api_client(&cluster, SHOP).await?;
-    let users = ["annabel", "evelyn", "mallory", "trudy"];
+    let shop = api_client(&cluster, &format!("{SHOP},safety")).await?;
+    let users = [
+        "annabel", "evelyn", "mallory", "trudy", "stranger", "pardoned",
+    ];
     for user in users {
         let name = json!({"name": "Rude"});
         shop.call(1, &format!("PUT users/{user}"), name, 200)
@@ -59,10 +63,13 @@ async fn restored_cluster_is_as_moderated_as_the_original() -> Result<()> {
         let message = json!({"id": "1", "to": to, "text": text});
         seqs.push(shop.call(1, "POST messages", message, 200).await?["seq"].take());
     }
+    let spam = json!({"id": "1", "to": "user:annabel", "text": ABUSE[2]});
+    let spammer = api_client(&cluster, "spammer --scopes send").await?;
+    spammer.call(1, "POST messages", spam, 200).await?;
     let wait_for_abuse = async |is_visible: bool| {
         poll_until(STEP_TIMEOUT, "the queue to change", async || {
             let state = observe(&shop).await?;
-            Ok((state["abuse"] == json!([is_visible, is_visible])).then_some(state))
+            Ok((state["abuse"] == json!(ABUSE.map(|_| is_visible))).then_some(state))
         })
         .await
     };
@@ -85,6 +92,15 @@ async fn restored_cluster_is_as_moderated_as_the_original() -> Result<()> {
         "DELETE groups/closed",
     ] {
         shop.call(1, call, Value::Null, 204).await?;
+    }
+    // The backup does not have this account, and the next is erased before its suspension.
+    shop.call(1, "PUT users/latecomer", json!({}), 200).await?;
+    for user in ["user:latecomer", "spammer"] {
+        shop.call(1, &format!("DELETE accounts/{user}"), Value::Null, 204)
+            .await?;
+        let withdraw = json!({"withdraw_messages": true});
+        shop.call(1, &format!("PUT accounts/{user}/suspension"), withdraw, 204)
+            .await?;
     }
     let roles = json!({"user:annabel": "admin"});
     let edit = json!({"remove": ["user:trudy"], "read_only": true, "roles": roles});

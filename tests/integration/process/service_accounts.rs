@@ -77,7 +77,7 @@ pub(crate) async fn log_in(
     .await
 }
 
-fn listen(cluster: &TestCluster, device: &Credentials) -> Result<Client> {
+pub(crate) fn listen(cluster: &TestCluster, device: &Credentials) -> Result<Client> {
     let options = cluster
         .client_options(device)
         .attach(AttachOptions::default());
@@ -85,7 +85,7 @@ fn listen(cluster: &TestCluster, device: &Credentials) -> Result<Client> {
 }
 
 /// Returns the text and cursor of the next message.
-async fn receive(client: &Client) -> Result<(String, roost_client::Delivery)> {
+pub(crate) async fn receive(client: &Client) -> Result<(String, roost_client::Delivery)> {
     loop {
         let incoming = with_timeout(STEP_TIMEOUT, "a message", client.entries().next()).await?;
         match incoming.context("the client has stopped")? {
@@ -95,7 +95,7 @@ async fn receive(client: &Client) -> Result<(String, roost_client::Delivery)> {
                     delivery,
                 ));
             }
-            Incoming::Notice(_) => {}
+            Incoming::Notice(_) | Incoming::Skipped { own: true, .. } => {}
             other => bail!("{other:?}"),
         }
     }
@@ -632,4 +632,61 @@ fn tutorial_contains_the_tested_bot() -> Result<()> {
     ensure!(tutorial.contains(&format!("```python\n{bot}```")));
     ensure!(bot.lines().count() <= 10);
     Ok(())
+}
+
+/// The example reacts, types, replies and edits. An offline user's queue gets only the last edit.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn streaming_bot_does_not_flood_an_offline_queue() -> Result<()> {
+    const ANSWER: &str = "You asked: Why? Let me think about that, one word at a time.";
+    let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
+    let token = api_client(&cluster, "bot --scopes send").await?.1;
+    let port = roost_dev_cluster::free_base_port(1)? + 1;
+    let secret = set_webhook(&cluster, "bot", &format!("{LOOPBACK_URL}:{port}/")).await?;
+    let _bot = tokio::process::Command::new("python3")
+        .arg(project_root().join("docs/examples/streaming_bot.py"))
+        .envs([
+            ("TOKEN", token),
+            ("SECRET", secret),
+            ("PORT", port.to_string()),
+        ])
+        .env("API", cluster.local.node(1).web_url() + "/api/v1")
+        .env("NO_PROXY", "127.0.0.1")
+        .kill_on_drop(true)
+        .spawn()?;
+    let device = cluster.add_device(ANN, "phone").await?;
+    let sender = Client::connect(cluster.client_options(&device))?;
+    let options = SendOptions::default().kind(roost_proto::v1::Kind::Text);
+    let question = sender
+        .send("bot", "Why?", options)
+        .await?
+        .await?
+        .message_ref;
+    poll_until(STEP_TIMEOUT, "the whole answer", async || {
+        let export =
+            run_account_command(&cluster, &format!("export {ANN}"), cli_runner::OK).await?;
+        Ok(export.contains(&format!("{ANSWER}\"")).then_some(()))
+    })
+    .await?;
+    ensure!(cluster.queued_entries(ANN).await? == 3);
+
+    let ann = listen(&cluster, &device)?;
+    let mut target = question.map(Into::into);
+    for (relation, text) in [
+        (Relation::Reaction, "\u{1f440}"),
+        (Relation::Reply, ""),
+        (Relation::Edit, ANSWER),
+    ] {
+        let (body, delivery) = receive(&ann).await?;
+        let reference = delivery.envelope.relates_to.context("no relation")?;
+        let seqs = [reference.message_ref, target].map(|it| it.map(|it| it.seq));
+        ensure!(
+            (reference.relation(), &*body, seqs[0]) == (relation, text, seqs[1]),
+            "{body}"
+        );
+        if relation == Relation::Reply {
+            target = delivery.envelope.message_ref;
+        }
+    }
+    cluster.tear_down().await
 }

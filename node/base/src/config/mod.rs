@@ -23,9 +23,9 @@ use ipnet::IpNet;
 pub use reload::{RELOADABLE_SETTINGS, ReloadOutcome};
 use reqwest::Url;
 pub use settings::{
-    Advertise, App, BODY_BYTES_MAX, Cluster, Config, Documentation, Forwarding, Listen, Log,
-    LogFormat, Media, Proxy, Push, Queue, Raft, Session, Sms, SmsProvider, Storage, Tls, Token,
-    Web, Xmpp,
+    Advertise, App, BODY_BYTES_MAX, BeforeSend, Cluster, Config, Documentation, Forwarding,
+    HookFailure, Listen, Log, LogFormat, Media, Proxy, Push, Queue, Raft, Session, Sms,
+    SmsProvider, Storage, Tls, Token, Web, Xmpp,
 };
 use toml::{Table, Value};
 pub use validate::is_loopback;

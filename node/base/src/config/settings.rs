@@ -133,6 +133,8 @@ section! {
         web: Web = Web::default();
         /// Integration with your app.
         app: App = App::default();
+        /// The hook that decides on each message before it is accepted.
+        before_send: BeforeSend = BeforeSend::default();
         /// SMS delivery.
         sms: Sms = Sms::default();
         /// Push notifications.
@@ -264,6 +266,22 @@ section! {
         restrict_users: bool = false;
         /// The service account whose webhook receives users' reports. Empty disables reporting.
         report_service: String = String::new();
+    }
+}
+
+section! {
+    /// The [before-send hook](../build/moderation.md#the-before-send-hook), through which your
+    /// backend allows or rejects each message. Set the same values on every node.
+    BeforeSend {
+        /// URL that the messages are posted to. Empty disables the hook.
+        url: String = String::new();
+        /// File containing the secret that signs the requests.
+        secret_file: PathBuf = PathBuf::new();
+        /// Time after which a call counts as failed.
+        timeout_ms: u64 = 2 * SECOND, within 10..=8 * SECOND;
+        /// Handling of the messages of a failed call: `wait` keeps them on the sender's device until
+        /// the hook answers, and `pass` accepts them unchecked.
+        on_failure: HookFailure = HookFailure::Wait;
     }
 }
 
@@ -534,6 +552,16 @@ pub enum Forwarding {
     XForwardedFor,
     /// A PROXY protocol header at the start of each connection.
     ProxyProtocol,
+}
+
+/// Handling of the messages on which the before-send hook gives no verdict.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HookFailure {
+    /// They get a retryable error, so their senders resend them.
+    Wait,
+    /// They are accepted.
+    Pass,
 }
 
 /// An SMS provider.

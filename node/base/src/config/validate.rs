@@ -20,6 +20,7 @@ impl Config {
         self.queue.check_ranges("queue.")?;
         self.session.check_ranges("session.")?;
         self.storage.check_ranges("storage.")?;
+        self.before_send.check_ranges("before_send.")?;
         self.sms.check_ranges("sms.")?;
         self.media.check_ranges("media.")?;
         self.validate_log()?;
@@ -59,6 +60,14 @@ impl Config {
             "app.audience",
             "is empty; set it to the `aud` claim of your tokens",
         )?;
+        if !self.before_send.url.is_empty() {
+            self.validate_url("before_send.url", &self.before_send.url)?;
+            require(
+                !self.before_send.secret_file.as_os_str().is_empty(),
+                "before_send.secret_file",
+                "is empty; specify a file that contains the hook's secret",
+            )?;
+        }
         self.validate_sms()?;
         self.validate_push()
     }

@@ -381,6 +381,16 @@ metrics! {
     Gauge OPEN_WEBHOOK_CALLS = "roost_webhook_open_calls", Count, by "attempt";
         "Webhook calls in flight on this node, by attempt: first, repeated. Each is bounded by 32."
 
+    // The before-send hook.
+    Counter BEFORE_SEND_MESSAGES = "roost_hook_messages_total", Count, by "result";
+        "Messages submitted to the before-send hook, by result: allowed, rejected, and after a \
+         failed call passed (accepted unchecked) or delayed (the sender will resend it)."
+    Histogram BEFORE_SEND_LATENCY = "roost_hook_latency_seconds", Seconds, in LATENCY_SECONDS;
+        "Time that a batch of messages waits for the before-send hook. Each call is bounded by \
+         before_send.timeout_ms."
+    Gauge OPEN_BEFORE_SEND_CALLS = "roost_hook_open_calls", Count;
+        "Calls to the before-send hook in flight on this node. Bounded by 512."
+
     // Push notifications.
     Counter PUSH_NOTIFICATIONS = "roost_push_notifications_total", Count, by "result";
         "Push notifications, by result: sent, retried (will be retried), invalid_token \

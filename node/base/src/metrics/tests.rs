@@ -6,7 +6,7 @@ use crate::ids::ShardId;
 
 const MODULES: &[&str] = &[
     "session", "accounts", "shard", "replica", "raft", "storage", "router", "peer", "sms", "push",
-    "canary", "node", "config", "media", "webhook", "cluster",
+    "canary", "node", "config", "media", "webhook", "hook", "cluster",
 ];
 
 /// Allowed unit suffixes of a metric name, before any `_total`.

@@ -78,6 +78,9 @@ pub(crate) enum TokenScope {
     Export,
     /// Erase the app's users.
     Erase,
+    /// Look up, suspend, sign out and erase any account, including those of phone numbers, and
+    /// delete their messages and files.
+    Safety,
 }
 
 pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Failure> {
@@ -134,6 +137,7 @@ async fn create_token(
         TokenScope::Moderate => Scope::Moderate,
         TokenScope::Export => Scope::Export,
         TokenScope::Erase => Scope::Erase,
+        TokenScope::Safety => Scope::Safety,
     });
     let grant = Change::Grant(ServiceToken {
         name: args.name,

@@ -31,6 +31,8 @@ const DEFAULT_BASE_PORT: u16 = 7400;
 /// File that records the cluster's parameters. It also marks the directory as created by
 /// `roost dev`.
 const MANIFEST_FILE: &str = "dev.toml";
+/// File with the secret that signs the requests of the before-send hook.
+const HOOK_SECRET_FILE: &str = "before-send.secret";
 /// Lock file that is held while a cluster is using the directory.
 const LOCK_FILE: &str = "dev.lock";
 const TOKEN_FILE: &str = "admin.token";
@@ -84,6 +86,10 @@ pub(crate) struct Args {
     /// Deliver users' reports to the webhook of this service account.
     #[arg(long, value_name = "SERVICE")]
     report_service: Option<String>,
+    /// Let the hook at this URL allow or reject each message. Its requests are signed with the
+    /// secret in before-send.secret in the data directory.
+    #[arg(long, value_name = "URL")]
+    before_send: Option<String>,
     /// Allow web pages from this origin to connect, such as http://127.0.0.1:8080. May be repeated.
     #[arg(long = "origin", value_name = "URL")]
     origins: Vec<String>,
@@ -197,7 +203,17 @@ fn node_settings(args: &Args) -> Result<toml::Table, Failure> {
     let origins = args.origins.clone();
     let restrict_users = args.restrict_users;
     let report_service = args.report_service.clone().unwrap_or_default();
+    let hook_url = args.before_send.clone().unwrap_or_default();
+    let hook_secret = args.data_dir.join(HOOK_SECRET_FILE);
+    if args.before_send.is_some() && !hook_secret.exists() {
+        write_token(&hook_secret, Token::generate().reveal())?;
+    }
+    let hook_secret = absolute(&hook_secret)?;
     Ok(toml::toml! {
+        [before_send]
+        url = hook_url
+        secret_file = hook_secret
+
         [web]
         static_dir = static_dir
         origins = origins

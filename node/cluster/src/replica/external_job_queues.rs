@@ -100,6 +100,7 @@ impl JobQueues {
             | job::Job::ExpireFiles(_)
             | job::Job::ExpireFileRecipients(_)
             | job::Job::ForgetUpload(_)
+            | job::Job::Withdraw(_)
             | job::Job::Reconcile(_) => None,
         }
     }

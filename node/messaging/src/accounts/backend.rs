@@ -1,13 +1,16 @@
 //! The operations of an app's backend on its users and groups.
 //!
-//! They act with an administrator's authority, so they take only an [`AppUser`] or [`AppGroup`].
-//! A user who signed up by phone number cannot be passed to them. Each change goes through the
-//! [`Auditor`], which logs it if it is moderation.
+//! They act with an administrator's authority, so their parameter types say whom they reach. Only
+//! those that take an [`AnyUser`] reach users who signed up by phone number, and none of them
+//! returns content. Each change goes through the [`Auditor`], which logs it if it is moderation.
+
+use std::ops::Deref;
 
 use bytes::Bytes;
 use roost_base::app_id_mapping;
 use roost_base::audit_log;
-use roost_base::ids::{GROUP_PREFIX, UserId};
+use roost_base::ids::{CANARY_PREFIX, GROUP_PREFIX, UserId};
+use roost_cluster::blobs::BlobId;
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::Group;
 use roost_proto::peer::shard_request::Request;
@@ -16,8 +19,9 @@ use roost_proto::peer::{AccessListEntry, AccountState, ReadAccessList, ReadGroup
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
-    AccessList, AddAppUser, ChangeGroup, DeleteMessage, Moderation, RemoveAccount,
-    RemoveAllDevices, RemoveDevice, SetPeer, Suspend, moderation,
+    AccessList, AddAppUser, ChangeGroup, ChangeMedia, DeleteMessage, Device, Moderation,
+    RemoveAccount, RemoveAllDevices, RemoveDevice, ReportedMessage, SetPeer, Suspend,
+    WithdrawMessages, change_media, moderation,
 };
 use roost_proto::v1::{Code, Error};
 
@@ -29,14 +33,46 @@ use crate::limiter::Caller;
 /// Maximum number of attempts to make the two directions of a pair agree.
 const PAIR_ATTEMPTS_MAX: usize = 4;
 
+/// The id of a user of any kind, or of a service account.
+#[derive(Clone, Debug)]
+pub struct AnyUser(UserId);
+
 /// The id of a user who belongs to the app.
 #[derive(Clone, Debug)]
-pub struct AppUser(UserId);
+pub struct AppUser(AnyUser);
 
 /// The id of an app group, or of a user's group. The group's shard rejects the latter unless an app
 /// user has created it.
 #[derive(Clone, Debug)]
 pub struct AppGroup(UserId);
+
+impl AnyUser {
+    /// Parses an address, such as `user:42` or a phone number.
+    ///
+    /// # Errors
+    /// `INVALID` unless it is the address of a user or service account.
+    pub fn from_address(address: &str) -> Result<Self, Error> {
+        let user = app_id_mapping::parse(address).map_err(invalid)?;
+        if user.to_ref().is_group() || user.as_str().starts_with(CANARY_PREFIX) {
+            return Err(invalid("expected the address of a user"));
+        }
+        Ok(Self(user))
+    }
+
+    /// Returns the Roost id.
+    #[must_use]
+    pub fn id(&self) -> &UserId {
+        &self.0
+    }
+}
+
+impl Deref for AppUser {
+    type Target = AnyUser;
+
+    fn deref(&self) -> &AnyUser {
+        &self.0
+    }
+}
 
 impl AppUser {
     /// Maps the app's own id, such as `42`.
@@ -44,7 +80,7 @@ impl AppUser {
     /// # Errors
     /// `INVALID` if the id is empty or too long.
     pub fn from_app_id(id: &str) -> Result<Self, Error> {
-        app_id_mapping::user(id).map(Self).map_err(invalid)
+        Ok(Self(AnyUser(app_id_mapping::user(id).map_err(invalid)?)))
     }
 
     /// Parses an address, such as `user:42`.
@@ -55,14 +91,8 @@ impl AppUser {
         let user = app_id_mapping::parse(address)
             .ok()
             .filter(|user| UserId::is_app_user(user.as_str()));
-        user.map(Self)
+        user.map(|user| Self(AnyUser(user)))
             .ok_or_else(|| invalid("expected the address of an app user, user:ID"))
-    }
-
-    /// Returns the Roost id.
-    #[must_use]
-    pub fn id(&self) -> &UserId {
-        &self.0
     }
 }
 
@@ -100,25 +130,25 @@ impl Accounts {
         removes_avatar: bool,
     ) -> Result<(), Error> {
         let add = AddAppUser {
-            user: user.0.to_string(),
+            user: user.id().to_string(),
             name: sanitize_name(name),
             device: None,
             removes_avatar,
         };
         let old_name = match name {
             "" => String::new(),
-            _ => self.app_user_name(user).await?,
+            _ => self.display_name(user).await?,
         };
         let replaces_name = !old_name.is_empty() && old_name != add.name;
         let change = self.propose_for(auditor, user, Command::AddAppUser(add));
         if replaces_name {
             let action = audit_log::Action::RenameUser;
-            auditor.with_audit(action, &user.0, "", change).await?;
+            auditor.with_audit(action, user.id(), "", change).await?;
         } else {
             change.await?;
         }
         if removes_avatar || !name.is_empty() {
-            self.announce_profile(&self.deviceless_identity(user.0.clone()));
+            self.announce_profile(&self.deviceless_identity(user.id().clone()));
         }
         Ok(())
     }
@@ -126,22 +156,83 @@ impl Accounts {
     /// Deletes a direct message to `recipient` for both users. `seq` is its number in their queue.
     ///
     /// # Errors
-    /// `INVALID` if the author signed up by phone number; `NOT_FOUND` if the recipient has never
-    /// had this seq; `QUEUE_FULL`, `OVERLOADED`, `UNAVAILABLE`.
+    /// `NOT_FOUND` if the author has never had an account, or the recipient has never had this seq;
+    /// `QUEUE_FULL`, `OVERLOADED`, `UNAVAILABLE`.
     pub async fn delete_direct_message(
         &self,
         auditor: &Auditor,
-        recipient: &AppUser,
-        author: &UserId,
+        recipient: &AnyUser,
+        author: &AnyUser,
         seq: u64,
     ) -> Result<(), Error> {
+        self.known_user(author).await?;
         let delete = DeleteMessage {
-            from: author.to_string(),
-            to: recipient.0.to_string(),
+            from: author.id().to_string(),
+            to: recipient.id().to_string(),
             seq,
         };
         self.propose_for(auditor, recipient, Command::DeleteMessage(delete))
             .await
+    }
+
+    /// Deletes a message in any group, in the name of a service account.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if there is no such group, author or message, or another member has sent it;
+    /// `OVERLOADED`, `UNAVAILABLE`.
+    pub async fn delete_reported_message(
+        &self,
+        auditor: &Auditor,
+        service: &Identity,
+        group: &UserId,
+        (author, seq): (&AnyUser, u64),
+    ) -> Result<(), Error> {
+        self.known_user(author).await?;
+        let author = author.id().to_string();
+        let action = moderation::Action::DeleteReported(ReportedMessage { author, seq });
+        (self.moderate(auditor, service, &AppGroup(group.clone()), action)).await
+    }
+
+    /// Deletes a user's file. The nodes remove its content on their own.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if the user has no account; `UNAVAILABLE`.
+    pub async fn delete_users_file(
+        &self,
+        auditor: &Auditor,
+        owner: &AnyUser,
+        id: BlobId,
+    ) -> Result<(), Error> {
+        let delete = ChangeMedia {
+            user: owner.id().to_string(),
+            by_device: 0,
+            id: id.to_string(),
+            step: Some(change_media::Step::Delete(true)),
+        };
+        (self.propose_for(auditor, owner, Command::ChangeMedia(delete))).await
+    }
+
+    /// Makes all shards withdraw the undelivered messages of a suspended user.
+    ///
+    /// # Errors
+    /// `INVALID` unless the user is suspended; `UNAVAILABLE`.
+    pub async fn withdraw_messages(&self, auditor: &Auditor, user: &AnyUser) -> Result<(), Error> {
+        let withdraw = WithdrawMessages {
+            user: user.id().to_string(),
+        };
+        (self.propose_for(auditor, user, Command::WithdrawMessages(withdraw))).await
+    }
+
+    /// Returns a user's devices and status, even if the account has been erased.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if the user has never had an account, as with a mistyped id; `UNAVAILABLE`.
+    pub async fn known_user(&self, user: &AnyUser) -> Result<AccountState, Error> {
+        let account = self.load_account(Caller::Trusted, user.id()).await?;
+        let is_known = account.exists || account.is_erased;
+        is_known
+            .then_some(account)
+            .ok_or_else(|| not_found(user.id()))
     }
 
     /// Returns a user's devices and status.
@@ -149,11 +240,11 @@ impl Accounts {
     /// # Errors
     /// `NOT_FOUND` if the user has no account; `UNAVAILABLE`.
     pub async fn app_user(&self, user: &AppUser) -> Result<AccountState, Error> {
-        let account = self.load_account(Caller::Trusted, &user.0).await?;
+        let account = self.load_account(Caller::Trusted, user.id()).await?;
         if account.exists {
             Ok(account)
         } else {
-            Err(not_found(&user.0))
+            Err(not_found(user.id()))
         }
     }
 
@@ -161,9 +252,9 @@ impl Accounts {
     ///
     /// # Errors
     /// `UNAVAILABLE`.
-    pub async fn app_user_name(&self, user: &AppUser) -> Result<String, Error> {
-        let identity = self.deviceless_identity(user.0.clone());
-        Ok(self.get_profile(&identity, user.0.as_str()).await?.name)
+    pub async fn display_name(&self, user: &AnyUser) -> Result<String, Error> {
+        let identity = self.deviceless_identity(user.id().clone());
+        Ok(self.get_profile(&identity, user.id().as_str()).await?.name)
     }
 
     /// Returns the groups that a user belongs to, without their members.
@@ -173,7 +264,7 @@ impl Accounts {
     pub async fn app_user_groups(&self, user: &AppUser) -> Result<Vec<Group>, Error> {
         self.app_user(user).await?;
         Ok(self
-            .list_groups(&self.deviceless_identity(user.0.clone()))
+            .list_groups(&self.deviceless_identity(user.id().clone()))
             .await?
             .groups)
     }
@@ -181,54 +272,66 @@ impl Accounts {
     /// Suspends a user, or lifts the suspension.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the user has no account; `UNAVAILABLE`.
-    pub async fn suspend_app_user(
+    /// `NOT_FOUND` if the user has never had an account; `UNAVAILABLE`.
+    pub async fn suspend_user(
         &self,
         auditor: &Auditor,
-        user: &AppUser,
+        user: &AnyUser,
         suspended: bool,
     ) -> Result<(), Error> {
         let suspend = Suspend {
-            user: user.0.to_string(),
+            user: user.id().to_string(),
             suspended,
         };
-        self.propose_for(auditor, user, Command::Suspend(suspend))
-            .await
+        let action = match suspended {
+            true => audit_log::Action::Suspend,
+            false => audit_log::Action::Resume,
+        };
+        let change = self.propose_for(auditor, user, Command::Suspend(suspend));
+        auditor.with_audit(action, user.id(), "", change).await
     }
 
     /// Removes one device, or all of them if `device` is `None`.
     ///
     /// # Errors
     /// `NOT_FOUND` if the user has no account; `UNAVAILABLE`.
-    pub async fn sign_out_app_user(
+    pub async fn sign_out_user(
         &self,
         auditor: &Auditor,
-        user: &AppUser,
-        device: Option<u32>,
+        user: &AnyUser,
+        device: Option<&Device>,
     ) -> Result<(), Error> {
-        let id = user.0.to_string();
-        let command = match device {
-            Some(device) => Command::RemoveDevice(RemoveDevice {
-                user: id,
-                device,
-                ..RemoveDevice::default()
-            }),
-            None => Command::RemoveAllDevices(RemoveAllDevices { user: id }),
+        let id = user.id().to_string();
+        let (action, name, command) = match device {
+            Some(device) => {
+                let remove = RemoveDevice {
+                    user: id,
+                    device: device.device,
+                    ..RemoveDevice::default()
+                };
+                let action = audit_log::Action::RemoveDevice;
+                (action, &device.name[..], Command::RemoveDevice(remove))
+            }
+            None => {
+                let remove = Command::RemoveAllDevices(RemoveAllDevices { user: id });
+                (audit_log::Action::RemoveAllDevices, "", remove)
+            }
         };
-        self.propose_for(auditor, user, command).await
+        let change = self.propose_for(auditor, user, command);
+        auditor.with_audit(action, user.id(), name, change).await
     }
 
     /// Erases a user. This is a single command, after which the shard finishes the work on its own.
     ///
     /// # Errors
     /// `NOT_FOUND` if the user has never had an account; `UNAVAILABLE`.
-    pub async fn erase_app_user(&self, auditor: &Auditor, user: &AppUser) -> Result<(), Error> {
+    pub async fn erase_user(&self, auditor: &Auditor, user: &AnyUser) -> Result<(), Error> {
         let remove = RemoveAccount {
-            user: user.0.to_string(),
+            user: user.id().to_string(),
             ..RemoveAccount::default()
         };
-        self.propose_for(auditor, user, Command::RemoveAccount(remove))
-            .await
+        let change = self.propose_for(auditor, user, Command::RemoveAccount(remove));
+        (auditor.with_audit(audit_log::Action::RemoveAccount, user.id(), "", change)).await
     }
 
     /// Returns a page of a user's data. `page_token` is empty for the first page.
@@ -240,7 +343,7 @@ impl Accounts {
         user: &AppUser,
         page_token: Bytes,
     ) -> Result<UserExport, Error> {
-        let page = self.export(&user.0, page_token).await?;
+        let page = self.export(user.id(), page_token).await?;
         // Check afterward, so that an erasure cannot pass for the end of the export.
         self.app_user(user).await.map(|_| page)
     }
@@ -359,17 +462,17 @@ impl Accounts {
         mut users: [&AppUser; 2],
         mut is_allowed: bool,
     ) -> Result<(), Error> {
-        users.sort_by_key(|user| user.0.as_str());
+        users.sort_by_key(|user| user.id().as_str());
         let [lower, higher] = users;
         self.set_peer(auditor, lower, higher, is_allowed).await?;
         for _ in 0..PAIR_ATTEMPTS_MAX {
             self.set_peer(auditor, higher, lower, is_allowed).await?;
             let request = ReadAccessList {
                 list: AccessList::Peers.into(),
-                only_user: higher.0.to_string(),
+                only_user: higher.id().to_string(),
                 ..ReadAccessList::default()
             };
-            let is_listed = !self.read_access_list(&lower.0, request).await?.is_empty();
+            let is_listed = !self.read_access_list(lower.id(), request).await?.is_empty();
             if is_listed == is_allowed {
                 return Ok(());
             }
@@ -395,8 +498,8 @@ impl Accounts {
             0
         };
         let set = SetPeer {
-            user: user.0.to_string(),
-            peer: peer.0.to_string(),
+            user: user.id().to_string(),
+            peer: peer.id().to_string(),
             peer_incarnation,
         };
         self.propose_for(auditor, user, Command::SetPeer(set)).await
@@ -423,12 +526,12 @@ impl Accounts {
     async fn propose_for(
         &self,
         auditor: &Auditor,
-        user: &AppUser,
+        user: &AnyUser,
         command: Command,
     ) -> Result<(), Error> {
-        let propose = |command| self.propose(Caller::Trusted, &user.0, command);
+        let propose = |command| self.propose(Caller::Trusted, user.id(), command);
         auditor
-            .with_moderation_audit(&user.0, command, propose)
+            .with_moderation_audit(user.id(), command, propose)
             .await
     }
 }

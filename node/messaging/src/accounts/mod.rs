@@ -28,7 +28,7 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::sync::Arc;
 
-pub use backend::{AppGroup, AppUser};
+pub use backend::{AnyUser, AppGroup, AppUser};
 use icu_normalizer::ComposingNormalizerBorrowed;
 use jwks::JwksCache;
 pub use login::{Credential, Identity};
@@ -49,8 +49,7 @@ pub struct Accounts {
     sms: Sms,
     limiter: Arc<Limiter>,
     app_keys: Arc<JwksCache>,
-    /// Hashes of the service tokens that were valid when this node last saw them.
-    valid_tokens: parking_lot::Mutex<std::collections::HashSet<Vec<u8>>>,
+    known_tokens: parking_lot::Mutex<service_accounts::KnownTokens>,
 }
 
 impl Accounts {
@@ -61,7 +60,7 @@ impl Accounts {
         Self {
             sms: router.context.config.sms.clone(),
             limiter,
-            valid_tokens: Default::default(),
+            known_tokens: Default::default(),
             app_keys: JwksCache::new(&router.context.config.app.jwks),
             router,
         }

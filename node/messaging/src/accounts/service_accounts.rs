@@ -1,6 +1,8 @@
 //! Service accounts, which backends and bots access with a token. Their incoming messages are
 //! delivered to a webhook.
 
+use std::collections::HashSet;
+
 use futures::{StreamExt as _, stream};
 use roost_base::admission_policy::Budget;
 use roost_base::auth::Hash;
@@ -11,9 +13,9 @@ use roost_proto::admin::ChangeServiceResponse;
 use roost_proto::storage::{
     ChangeService, MarkRead, Scope, ServiceAccount, ServiceChange, command,
 };
-use roost_proto::v1::{Code, Error, ReadMark};
+use roost_proto::v1::{Code, Error, ReadMark, ephemeral_event};
 
-use super::{Accounts, Credential, Identity};
+use super::{Accounts, Credential, Identity, ephemeral};
 use crate::limiter::{Caller, too_many_requests};
 
 /// Retry delay suggested after too many invalid tokens from one network.
@@ -22,9 +24,37 @@ const INVALID_TOKEN_RETRY_AFTER: std::time::Duration = std::time::Duration::from
 /// Maximum number of a service account's read marks that one request proposes concurrently.
 const READ_MARKS_IN_FLIGHT_MAX: usize = 256;
 
+/// Number of invalid service tokens that a node remembers, so that repeating one is free. It keeps
+/// up to twice as many.
+const INVALID_TOKENS_MAX: usize = 4_096;
+
+/// The hashes of the service tokens that this node has seen. An invalid token never becomes valid.
+#[derive(Default)]
+pub(super) struct KnownTokens {
+    valid: HashSet<Vec<u8>>,
+    /// The newer and the older generation.
+    invalid: [HashSet<Vec<u8>>; 2],
+}
+
+impl KnownTokens {
+    fn was_valid(&self, hash: &[u8]) -> Option<bool> {
+        let is_invalid = self.invalid.iter().any(|it| it.contains(hash));
+        (is_invalid || self.valid.contains(hash)).then_some(!is_invalid)
+    }
+
+    /// Returns whether the token was not known to be invalid.
+    fn add_invalid(&mut self, hash: &[u8]) -> bool {
+        self.valid.remove(hash);
+        if self.invalid[0].len() == INVALID_TOKENS_MAX {
+            self.invalid[1] = std::mem::take(&mut self.invalid[0]);
+        }
+        self.invalid[0].insert(hash.to_vec())
+    }
+}
+
 impl Accounts {
     /// Verifies a service account's token (`SERVICE.SECRET`) and checks that it grants `scope`.
-    /// Invalid tokens count as failed logins.
+    /// Each invalid token counts as one failed login, however often it is repeated.
     ///
     /// # Errors
     /// `UNAUTHENTICATED`; `FORBIDDEN` if the token lacks the scope; `SUSPENDED`;
@@ -41,21 +71,31 @@ impl Accounts {
         let caller = Caller::Network(network);
         let hash = Hash::of(token.as_bytes());
         let cache_key = hash.as_bytes().to_vec();
-        // Others at the backend's address must not be able to lock it out.
-        let was_valid = self.valid_tokens.lock().contains(&cache_key);
-        if !was_valid && self.limiter.check(&caller, budget).is_err() {
-            return Err(too_many_requests(
-                &caller,
-                budget,
-                INVALID_TOKEN_RETRY_AFTER,
-            ));
-        }
-        let reject = async || {
-            self.valid_tokens.lock().remove(&cache_key);
-            self.record_failed_login(network).await;
+        let unauthenticated = || {
             let reason = "missing or invalid token; send the header `authorization: Bearer TOKEN` \
                  with a token from `roost account token`";
             Err(client_errors::permanent(Code::Unauthenticated, reason))
+        };
+        let was_valid = self.known_tokens.lock().was_valid(&cache_key);
+        match was_valid {
+            // Repeating a revoked token is not guessing, and must not lock out its replacement.
+            Some(false) => return unauthenticated(),
+            // Others at the backend's address must not be able to lock it out.
+            Some(true) => {}
+            None if self.limiter.check(&caller, budget).is_ok() => {}
+            None => {
+                return Err(too_many_requests(
+                    &caller,
+                    budget,
+                    INVALID_TOKEN_RETRY_AFTER,
+                ));
+            }
+        }
+        let reject = async || {
+            if self.known_tokens.lock().add_invalid(&cache_key) {
+                self.record_failed_login(network).await;
+            }
+            unauthenticated()
         };
         let name = token.rsplit_once('.').map(|(name, _)| name);
         let name = name.filter(|name| UserId::is_service(name));
@@ -75,7 +115,7 @@ impl Accounts {
         else {
             return reject().await;
         };
-        self.valid_tokens.lock().insert(cache_key.clone());
+        self.known_tokens.lock().valid.insert(cache_key.clone());
         let has_scope = stored_token.scopes().any(|granted| granted == scope);
         connection.trust();
         if account.suspended {
@@ -138,6 +178,28 @@ impl Accounts {
         });
         let outcomes = stream::iter(proposals).buffer_unordered(READ_MARKS_IN_FLIGHT_MAX);
         outcomes.collect::<Vec<_>>().await.into_iter().collect()
+    }
+
+    /// Tells a user, or the members of a small group, whether a service account is typing. Like a
+    /// user's typing notification, it may be lost.
+    ///
+    /// # Errors
+    /// `OVERLOADED` while the account exceeds its rate limit for groups; `UNAVAILABLE`.
+    pub async fn set_typing(
+        &self,
+        service: &UserId,
+        to: &UserId,
+        is_typing: bool,
+    ) -> Result<(), Error> {
+        let identity = self.service_device(service).await?;
+        if to.to_ref().is_group() {
+            let send_events = ephemeral::send_group_typing(&self.router, &identity, to, is_typing);
+            return self.limiter.broadcast(service, send_events).await;
+        }
+        let event = Some(ephemeral_event::Event::Typing(is_typing));
+        let request = ephemeral::request(&identity, to.to_string(), event, false);
+        ephemeral::send(&self.router, request).await;
+        Ok(())
     }
 
     /// Changes a service account on behalf of an administrator.

@@ -14,7 +14,9 @@ use roost_base::auth::ClusterSecret;
 use roost_base::ids::UserRef;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
-use roost_proto::storage::{self, AccessList, AddAppUser, ChangeGroup, GroupEdit, moderation};
+use roost_proto::storage::{
+    self, AccessList, AddAppUser, ChangeGroup, GroupEdit, change_media, moderation,
+};
 
 /// Returns the kind of moderation that a backend's command is, and the command that repeats it.
 /// Returns `None` unless it removes content, restricts a user, or lifts a ban or mute.
@@ -22,6 +24,11 @@ use roost_proto::storage::{self, AccessList, AddAppUser, ChangeGroup, GroupEdit,
 pub fn of(command: &Command) -> Option<(&'static str, Command)> {
     match command {
         Command::DeleteMessage(_) => Some(("delete-message", command.clone())),
+        Command::WithdrawMessages(_) => Some(("withdraw-messages", command.clone())),
+        Command::ChangeMedia(change) => {
+            let is_deletion = matches!(change.step, Some(change_media::Step::Delete(_)));
+            is_deletion.then(|| ("delete-file", command.clone()))
+        }
         Command::SetPeer(set) => (set.peer_incarnation == 0).then(|| ("end-pair", command.clone())),
         Command::ChangeGroup(change) => of_group(change),
         // The log keeps no names of users, so a new name is logged as `Action::RenameUser`.
@@ -36,14 +43,14 @@ pub fn of(command: &Command) -> Option<(&'static str, Command)> {
         // These are logged under their own actions, as they are for an administrator.
         Command::Suspend(_) | Command::RemoveDevice(_) | Command::RemoveAllDevices(_)
         | Command::RemoveAccount(_) | Command::AddDevice(_) | Command::ChangeService(_)
-        | Command::SetRegistrationLock(_) | Command::RevokeTokens(_)
+        | Command::SetRegistrationLock(_) | Command::ReplayLockout(_)
         // An account's changes to its own messages and data.
         | Command::Send(_) | Command::Ack(_) | Command::MarkRead(_)
         | Command::RequestPin(_) | Command::Register(_) | Command::CreateLinkCode(_)
         | Command::RenameDevice(_) | Command::SetBlocked(_) | Command::MergeChatStates(_)
         | Command::SetContact(_) | Command::Subscribe(_) | Command::SetProfile(_)
         | Command::Publish(_) | Command::Retract(_) | Command::SetPushTarget(_)
-        | Command::ChangeMedia(_) | Command::SubmitReport(_)
+        | Command::SubmitReport(_)
         // The cluster's own work.
         | Command::Expire(_) | Command::Trim(_) | Command::Inbound(_) | Command::OutboxTrim(_)
         | Command::PauseTrimming(_) | Command::SweepDedupEntries(_) | Command::ReserveSms(_)
@@ -94,7 +101,9 @@ fn of_group(change: &ChangeGroup) -> Option<(&'static str, Command)> {
     let mut change = change.clone();
     let kind = match change.action.as_mut()? {
         Action::Moderate(request) => match request.action.as_ref()? {
-            moderation::Action::DeleteMessage(_) => "delete-message",
+            moderation::Action::DeleteMessage(_) | moderation::Action::DeleteReported(_) => {
+                "delete-message"
+            }
             moderation::Action::DeleteGroup(_) => "delete-group",
             moderation::Action::Restrict(it) => match (it.list() == AccessList::Bans, it.is_listed)
             {

@@ -50,10 +50,12 @@ use roost_proto::v1::{ClientFrame, Code, Goodbye};
 use send_budget::SendBudget;
 use session_limit::{OpenSessions, SessionPermit};
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::accounts::{Accounts, Identity};
 use crate::limiter::Limiter;
+use crate::webhooks::before_send::BeforeSendHook;
 
 /// Maximum number of in-flight sends per session: enough for several full batches from a sender
 /// with a long round-trip time. Additional sends get a retryable `OVERLOADED`.
@@ -90,6 +92,7 @@ pub struct Sessions {
     /// Enforces all users' budgets.
     pub limiter: Arc<Limiter>,
     settings: Arc<SessionSettings>,
+    hook: Option<Arc<BeforeSendHook>>,
     open_sessions: Arc<Mutex<OpenSessions>>,
     /// Set during shutdown. Every session then redirects its client to another node.
     is_draining: AtomicBool,
@@ -135,6 +138,8 @@ struct SessionContext {
     limiter: Arc<Limiter>,
     identity: Identity,
     origin: Origin,
+    /// Set if the before-send hook checks this session's messages.
+    hook: Option<Box<SessionHook>>,
     /// Whether the user has other devices, which get copies of the messages that this device sends.
     /// Updated each time the session attaches.
     has_other_devices: AtomicBool,
@@ -145,6 +150,13 @@ struct SessionContext {
     is_lookup_budget_exhausted: AtomicBool,
     /// Tracks work that outlives the session.
     tasks: TaskTracker,
+}
+
+struct SessionHook {
+    client: Arc<BeforeSendHook>,
+    /// Canceled when the session ends, so that a slow answer cannot let a message through after its
+    /// sender was suspended.
+    closed: CancellationToken,
 }
 
 /// The source of a session's messages.
@@ -215,9 +227,9 @@ pub enum FrameReadError {
 }
 
 impl Sessions {
-    /// Creates the session registry for the router's node.
+    /// Creates the session registry for the router's node. `hook` checks its users' messages.
     #[must_use]
-    pub fn new(router: Arc<Router>) -> Arc<Self> {
+    pub fn new(router: Arc<Router>, hook: Option<BeforeSendHook>) -> Arc<Self> {
         let context = &router.context;
         let settings = SessionSettings::new(&context.config, context.request_timeout);
         let limiter = Limiter::new(Arc::clone(&router), &context.config.session);
@@ -225,6 +237,7 @@ impl Sessions {
             accounts: Arc::new(Accounts::new(Arc::clone(&limiter))),
             router,
             settings: Arc::new(settings),
+            hook: hook.map(Arc::new),
             limiter,
             open_sessions: Arc::default(),
             is_draining: AtomicBool::new(false),
@@ -420,7 +433,14 @@ impl Sessions {
     ) -> Session<'a> {
         let owner_since_ms = login.welcome.owner_since_ms;
         outgoing.send(Out::Welcome(login.welcome));
+        let is_canary = login.identity.user.as_str().starts_with(CANARY_PREFIX);
+        let is_checked = matches!(origin, Origin::Client) && !is_canary;
+        let hook = self.hook.as_ref().filter(|_| is_checked);
         let context = Arc::new(SessionContext {
+            hook: hook.cloned().map(|client| {
+                let closed = CancellationToken::new();
+                Box::new(SessionHook { client, closed })
+            }),
             router: Arc::clone(&self.router),
             settings: Arc::clone(&self.settings),
             limiter: Arc::clone(&self.limiter),

@@ -29,7 +29,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use super::send_budget::Charge;
-use super::{Origin, SessionContext, order};
+use super::{Origin, SessionContext, SessionHook, order};
+use crate::webhooks::before_send;
 
 const ITEMS_PER_BATCH: usize = 128;
 /// Maximum length of `Send.excluded`.
@@ -69,7 +70,6 @@ struct Conversation {
 struct QueuedSend {
     item: SendItem,
     received_at: Instant,
-    violation: Option<Invalid>,
     charge: Charge,
 }
 
@@ -77,8 +77,6 @@ struct QueuedSend {
 struct InFlightSend {
     id: String,
     received_at: Instant,
-    /// The reason why the shard will reject the message. The shard knows only the error code.
-    violation: Option<Invalid>,
     charge: Charge,
 }
 
@@ -86,6 +84,8 @@ struct BatchResult {
     to: UserId,
     sent: Vec<InFlightSend>,
     responses: Result<Vec<SendResponse>, Error>,
+    /// Time spent waiting for the before-send hook, which says nothing about the network.
+    hook_time: Duration,
 }
 
 impl Conversation {
@@ -160,20 +160,21 @@ impl Sends {
             to,
             mut sent,
             responses,
+            hook_time,
         } = result;
         let conversation = self.conversations.get_mut(&to);
         let conversation =
             conversation.expect("a conversation stays in the map until its batch completes");
         let (bytes, sent_at) = conversation.batch;
-        conversation.batch_limit.record(bytes, sent_at.elapsed());
-        let mut responses = responses.unwrap_or_else(|error| {
+        let commit_time = sent_at.elapsed().saturating_sub(hook_time);
+        conversation.batch_limit.record(bytes, commit_time);
+        let responses = responses.unwrap_or_else(|error| {
             if error.retryable {
                 // Also reject the messages queued behind the failed batch. If they were proposed on
                 // their own, they would just fail with `POSITION_GAP`.
                 sent.extend(conversation.queued.drain(..).map(|queued| InFlightSend {
                     id: queued.item.id,
                     received_at: queued.received_at,
-                    violation: queued.violation,
                     charge: queued.charge,
                 }));
             }
@@ -194,12 +195,7 @@ impl Sends {
             .handle()
             .decrement(sent.len() as f64);
         self.send_next_batch(&to);
-        for (response, sent) in responses.iter_mut().zip(sent) {
-            if let (Some(error), Some(violation)) = (&mut response.error, sent.violation)
-                && error.code() == Code::Invalid
-            {
-                error.message = violation.to_string();
-            }
+        for (response, sent) in responses.iter().zip(sent) {
             record_metrics(response, sent.received_at);
         }
         self.context.settings.send_budget.record_usage();
@@ -257,12 +253,16 @@ impl Sends {
         } else {
             ITEMS_PER_BATCH
         };
+        let bytes_max = match self.context.hook {
+            Some(_) => (conversation.batch_limit.bytes()).min(before_send::BATCH_BYTES_MAX),
+            None => conversation.batch_limit.bytes(),
+        };
         let mut items = Vec::new();
         let mut sent = Vec::new();
         let mut bytes = 0;
         while let Some(next) = conversation.queued.front() {
             let new_bytes = bytes + next.item.encoded_len();
-            let is_full = items.len() == items_max || new_bytes > conversation.batch_limit.bytes();
+            let is_full = items.len() == items_max || new_bytes > bytes_max;
             if is_full && !items.is_empty() {
                 break;
             }
@@ -274,7 +274,6 @@ impl Sends {
             sent.push(InFlightSend {
                 id: next.item.id.clone(),
                 received_at: next.received_at,
-                violation: next.violation,
                 charge: next.charge,
             });
             items.push(next.item);
@@ -307,15 +306,17 @@ impl Sends {
         }
         let cancel = conversation.cancel.clone();
         self.batches.push(Box::pin(async move {
+            let mut hook_time = Duration::ZERO;
             let responses = tokio::select! {
                 biased;
-                responses = propose(&context, (&to, shard), batch) => responses,
+                responses = propose(&context, (&to, shard), batch, &mut hook_time) => responses,
                 () = cancel.cancelled() => Err(unresponsive_shard_error(Code::Unavailable)),
             };
             BatchResult {
                 to,
                 sent,
                 responses,
+                hook_time,
             }
         }));
     }
@@ -377,23 +378,21 @@ impl Sends {
         let queue = &self.context.settings.queue;
         let validation = validate(&send, queue.ttl_max_ms);
         let rejection = match validation {
-            _ if send.body.len() as u64 > queue.body_bytes_max => Code::TooLarge,
-            Err(_) if !failpoints::is_enabled(Failpoint::ContentUnchecked) => Code::Invalid,
-            Ok(_) | Err(_) => Code::Unspecified,
+            _ if send.body.len() as u64 > queue.body_bytes_max => {
+                Some((Code::TooLarge, "the body exceeds Welcome.body_bytes_max"))
+            }
+            Err(Invalid(reason)) if !failpoints::is_enabled(Failpoint::ContentUnchecked) => {
+                Some((Code::Invalid, reason))
+            }
+            Ok(_) | Err(_) => None,
         };
         let (after_order, original_order, restore_count) = self.order_bounds(&send);
-        let (body, relates_to, excluded) = match rejection {
-            Code::Unspecified => (send.body, send.relates_to, send.excluded),
-            _ => Default::default(),
-        };
         // If an edit or deletion expired, it would redact the queued message but leave the
         // delivered one.
-        let redacts = relates_to.as_ref().is_some_and(|target| target.redacts());
-        let violation = validation.as_ref().err().copied();
+        let redacts = (send.relates_to.as_ref()).is_some_and(|target| target.redacts());
         let Summary { file_id, is_hidden } = validation.unwrap_or_default();
-        QueuedSend {
+        let mut queued = QueuedSend {
             received_at: Instant::now(),
-            violation,
             charge,
             item: SendItem {
                 producer_id: send.producer_id,
@@ -406,7 +405,7 @@ impl Sends {
                 } else {
                     0
                 },
-                body,
+                body: send.body,
                 sent_at_ms: send.sent_at_ms,
                 ttl_ms: if send.ttl_ms == 0 || redacts {
                     queue.ttl_max_ms
@@ -414,18 +413,22 @@ impl Sends {
                     send.ttl_ms
                 },
                 id: send.id,
-                rejection: rejection.into(),
+                rejection: None,
                 content_hash: send.content_hash,
                 urgent: send.urgent,
-                relates_to,
+                relates_to: send.relates_to,
                 status_of: send.status_of,
                 last_removal: send.last_removal,
-                excluded,
+                excluded: send.excluded,
                 after_order,
                 original_order,
                 restore_count,
             },
+        };
+        if let Some((code, reason)) = rejection {
+            queued.item.reject(client_errors::permanent(code, reason));
         }
+        queued
     }
 
     /// Returns a `SendItem`'s `after_order`, `original_order` and `restore_count`. A group's orders
@@ -455,6 +458,9 @@ impl Drop for Sends {
         metrics::IN_FLIGHT_SENDS
             .handle()
             .decrement(self.in_flight as f64);
+        if let Some(hook) = &self.context.hook {
+            hook.closed.cancel();
+        }
         // There is no runtime while the process is exiting.
         if !self.is_idle()
             && let Ok(runtime) = Handle::try_current()
@@ -499,8 +505,12 @@ fn parse_recipient(send: &Send) -> Result<UserId, Error> {
 async fn propose(
     context: &SessionContext,
     (to, shard): (&UserId, ShardId),
-    batch: storage::Send,
+    mut batch: storage::Send,
+    hook_time: &mut Duration,
 ) -> Result<Vec<SendResponse>, Error> {
+    if let Some(hook) = &context.hook {
+        *hook_time = Box::pin(check(context, hook, &mut batch)).await?;
+    }
     let item_count = batch.items.len();
     let payer = if UserId::is_group(to.as_str()) {
         context.payer()
@@ -520,6 +530,19 @@ async fn propose(
             0,
         )),
     }
+}
+
+/// Lets the before-send hook check a batch, and returns how long that took.
+async fn check(
+    context: &SessionContext,
+    hook: &SessionHook,
+    batch: &mut storage::Send,
+) -> Result<Duration, Error> {
+    let started_at = Instant::now();
+    let check = (hook.client).check(batch, || (context.router.context.wall_clock)());
+    let result = hook.closed.run_until_cancelled(check).await;
+    let ended = || client_errors::retryable(Code::Unavailable, "the session has ended", 0);
+    result.map(|()| started_at.elapsed()).ok_or_else(ended)
 }
 
 pub(super) fn reject(id: String, to: String, error: Error) -> SendResponse {
@@ -571,6 +594,8 @@ fn validate(send: &Send, ttl_max_ms: u64) -> Result<Summary, Invalid> {
         ));
     }
     let id = match send.kind() {
+        // A moderator's deletion finds a file by its message, so only a post can have one.
+        _ if !matches!(content, Content::Post { .. }) => None,
         Kind::Data | Kind::Custom => Some(&send.file_id),
         Kind::Text | Kind::File | Kind::Stanza | Kind::Notice | Kind::Unspecified => {
             content.file().map(|file| &file.id)

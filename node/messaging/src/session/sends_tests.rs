@@ -401,7 +401,13 @@ async fn out_of_range_messages_are_rejected_at_their_position() {
             items.extend(send.items);
         }
     }
-    let rejections: Vec<Code> = items.iter().map(SendItem::rejection).collect();
+    let rejections: Vec<Code> = (items.iter())
+        .map(|it| {
+            it.rejection
+                .as_ref()
+                .map_or(Code::Unspecified, |error| error.code())
+        })
+        .collect();
     assert_eq!(
         rejections,
         [

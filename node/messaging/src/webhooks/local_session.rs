@@ -42,6 +42,8 @@ pub struct Content {
     pub hash: u64,
     /// See [`Send::after_order`].
     pub after_order: u64,
+    /// The earlier message that this one replies to, edits or reacts to.
+    pub relates_to: Option<Reference>,
 }
 
 impl Content {
@@ -258,6 +260,7 @@ impl LocalSession {
             ttl_ms: content.ttl_ms,
             content_hash: content.hash,
             after_order: content.after_order,
+            relates_to: content.relates_to.clone().map(Box::new),
             ..Send::default()
         }
     }

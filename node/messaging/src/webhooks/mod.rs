@@ -4,10 +4,11 @@
 //!
 //! [`local_session`] implements that session. [`dispatcher`] delivers a service account's messages
 //! to its webhook, in the order that [`backlog`] chooses. [`ssrf_guard`] decides which hosts a
-//! webhook may point to.
+//! webhook may point to. [`before_send`] asks a backend about users' messages.
 
 mod backlog;
 mod batch_reader;
+pub mod before_send;
 mod dispatcher;
 mod events;
 mod local_session;

@@ -49,7 +49,7 @@ pub struct WebhookRequest {
     pub(super) events: Vec<Event>,
 }
 
-/// A message to the service account, or to one of its groups.
+/// A message to the service account or one of its groups, or one for the before-send hook.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Message {
     /// Unique per service account, and stable across redeliveries.
@@ -121,6 +121,7 @@ struct ReceivedFile {
 #[serde(deny_unknown_fields)]
 pub struct Custom {
     /// 1 to 128 ASCII letters, digits or characters from `._-:/`.
+    #[schema(pattern = "^[A-Za-z0-9._:/-]{1,128}$")]
     pub r#type: String,
     /// The app's data, usually JSON.
     pub payload: String,
@@ -151,9 +152,7 @@ impl Batch {
             .envelopes
             .iter()
             .filter(|envelope| envelope.kind() != Kind::Notice);
-        messages
-            .filter_map(|envelope| to_message(public_id(envelope), envelope))
-            .collect()
+        messages.filter_map(to_message).collect()
     }
 
     /// Returns the highest order of the messages, which replies must follow.
@@ -228,10 +227,10 @@ pub(super) fn chat_id(envelope: &Envelope) -> Option<Cow<'_, str>> {
 
 /// Returns everything that any client may show of a message, so that a content filter sees it too.
 /// Returns `None` for a message that is empty or was redacted while pending.
-fn to_message(id: String, envelope: &Envelope) -> Option<Message> {
+pub(super) fn to_message(envelope: &Envelope) -> Option<Message> {
     let content = Content::of(envelope);
     let mut message = Message {
-        id,
+        id: public_id(envelope),
         from: app_id_mapping::address(&envelope.from),
         chat: app_id_mapping::address(&chat_id(envelope)?),
         sent_at_ms: envelope.sent_at_ms,

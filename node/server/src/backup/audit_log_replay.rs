@@ -19,7 +19,7 @@ use roost_messaging::audit::moderation;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{
-    BackupManifest, ChangeService, RemoveAccount, RemoveAllDevices, RemoveDevice, RevokeTokens,
+    BackupManifest, ChangeService, RemoveAccount, RemoveAllDevices, RemoveDevice, ReplayLockout,
     RevokedTokens, ServiceChange, SetBlocked, SetRegistrationLock, Suspend, Webhook,
 };
 use roost_state::shard::LEAP_DISTANCE_MIN;
@@ -314,11 +314,19 @@ pub(crate) fn run(
     let run_line = |line: &mut AuditRecord| {
         let user = users.get(&line.account).map_or("", UserId::as_str);
         let mut without_account = Verdict::NoAccount;
-        if let Some(revocation) = token_revocation(line, user) {
-            ensure!(apply(revocation)?, "a token revocation was rejected");
+        if let Some(lockout) = lockout(line, user) {
+            ensure!(apply(lockout)?, "a lockout was rejected");
             without_account = Verdict::Replayed;
         }
         let (command, verdict) = match replay_command(line, user, secret) {
+            // Its user's messages outlive the account.
+            Some((Some(command @ Command::WithdrawMessages(_)), verdict)) => {
+                return Ok(if apply(command)? {
+                    verdict
+                } else {
+                    Verdict::Rejected
+                });
+            }
             Some((Some(command), verdict)) if !user.is_empty() => (command, verdict),
             Some((None, verdict)) => return Ok(verdict),
             _ => return Ok(without_account),
@@ -428,18 +436,24 @@ fn parse(text: &str) -> Result<AuditRecord> {
     Ok(line)
 }
 
-/// Returns the command that revokes the tokens in a line. `user` is empty if the backup does not
-/// have the account, which a token could otherwise create again.
-fn token_revocation(line: &AuditRecord, user: &str) -> Option<Command> {
-    let tokens = line.revoked_tokens.clone()?;
-    Some(Command::RevokeTokens(RevokeTokens {
-        user: user.to_owned(),
-        user_hash: audit_log::parse_audit_id(&line.account)?.0.to_vec().into(),
-        tokens: Some(RevokedTokens {
-            issued_before_ms: tokens.issued_before_ms,
-            hashes: tokens.hashes,
-        }),
-    }))
+/// Returns the command that replays a line's suspension or revoked tokens. `user` is empty if the
+/// backup does not have the account, which its user could otherwise create again.
+fn lockout(line: &AuditRecord, user: &str) -> Option<Command> {
+    let tokens = line.revoked_tokens.clone().map(|tokens| RevokedTokens {
+        issued_before_ms: tokens.issued_before_ms,
+        hashes: tokens.hashes,
+    });
+    let suspended = matches!(line.command, Action::Suspend | Action::Resume)
+        .then_some(line.command == Action::Suspend);
+    let user_hash = audit_log::parse_audit_id(&line.account)?.0.to_vec().into();
+    (tokens.is_some() || suspended.is_some()).then(|| {
+        Command::ReplayLockout(ReplayLockout {
+            user: user.to_owned(),
+            user_hash,
+            tokens,
+            suspended,
+        })
+    })
 }
 
 /// Returns the command that replays a line, if any, and the verdict if it succeeds. Returns `None`

@@ -15,6 +15,7 @@ use roost_cluster::replica::Replicas;
 use roost_cluster::router::peer_service::PeerService;
 use roost_cluster::router::{Router, files, outbox_relay};
 use roost_messaging::session::Sessions;
+use roost_messaging::webhooks::before_send::BeforeSendHook;
 use roost_proto::storage::BootstrapPlan;
 
 use super::replica_supervisor;
@@ -44,6 +45,7 @@ impl Core {
         context: Arc<NodeContext>,
         links: Links,
         plan: BootstrapPlan,
+        hook: Option<BeforeSendHook>,
     ) -> anyhow::Result<Self> {
         let replicas = Replicas::new(Arc::clone(&context), Arc::new(links.clone()));
         let replicas = Arc::new(replicas);
@@ -57,7 +59,7 @@ impl Core {
         files::spawn(&router);
         tokio::spawn(Controller::new(Arc::clone(&router), plan).run());
         tokio::spawn(Supervisor::new(Arc::clone(&router)).run());
-        let sessions = Sessions::new(Arc::clone(&router));
+        let sessions = Sessions::new(Arc::clone(&router), hook);
         context.spawn(Arc::clone(&sessions).run_rebalancer());
         context.spawn(Arc::clone(&replicas).run_consistency_checks());
         let sessions_handle = Arc::clone(&sessions);

@@ -1,6 +1,8 @@
 //! Splits the process's file descriptor limit, so that client connections never exhaust the
 //! descriptors needed by the store, peer links and probes.
 
+use roost_base::config::Config;
+use roost_messaging::webhooks::before_send;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The limit assumed if the process has none. This is the usual value of `fs.nr_open`.
@@ -35,7 +37,8 @@ pub(crate) struct FdBudget {
 impl FdBudget {
     /// Raises the soft limit on open files, which often defaults to 1,024, to the hard limit, and
     /// divides it into shares.
-    pub(crate) fn allocate(sessions_max: usize) -> Self {
+    pub(crate) fn allocate(config: &Config) -> Self {
+        let sessions_max = config.session.sessions_max;
         let hard_limit = getrlimit(Resource::Nofile).maximum;
         let limit = Rlimit {
             current: hard_limit,
@@ -46,7 +49,12 @@ impl FdBudget {
         }
         let limit = getrlimit(Resource::Nofile).current;
         let total = limit.and_then(|limit| usize::try_from(limit).ok());
-        let budget = Self::split(total.unwrap_or(FALLBACK_LIMIT), sessions_max);
+        let total = total.unwrap_or(FALLBACK_LIMIT);
+        let hook_calls = match config.before_send.url.as_str() {
+            "" => 0,
+            _ => before_send::CALLS_MAX.min(total / 8),
+        };
+        let budget = Self::split(total - hook_calls, sessions_max);
         if budget.clients < sessions_max {
             let connections_max = budget.clients;
             tracing::info!(

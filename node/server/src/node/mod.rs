@@ -47,6 +47,7 @@ use roost_cluster::syncer::Syncer;
 use roost_cluster::tls::public_certificate::ExpiryWarning;
 use roost_messaging::jobs::Worker;
 use roost_messaging::webhooks::Webhooks;
+use roost_messaging::webhooks::before_send::BeforeSendHook;
 use roost_messaging::{push, sms};
 use roost_proto::accounts::PushService;
 use roost_proto::storage::{IdentityFile, NodeRecord};
@@ -96,7 +97,7 @@ pub async fn run(
     umask(Mode::from_raw_mode(0o077));
     let hangups = signal(SignalKind::hangup()).context("failed to install a signal handler")?;
     let (metrics, filter) = configure(&config, version)?;
-    let fd_budget = FdBudget::allocate(config.session.sessions_max);
+    let fd_budget = FdBudget::allocate(&config);
     let ports = Ports::bind(&config, &fd_budget)?;
     let drain_delay = Duration::from_millis(config.drain_after_ms);
     let stop_requested = shutdown_watchdog::listen(config.exit_with_stdin, drain_delay)
@@ -106,6 +107,7 @@ pub async fn run(
         certificate,
         sms_provider,
         push_services,
+        hook,
         bucket,
     } = preflight(&config).await?;
     create_data_dir(&config.data_dir)?;
@@ -142,7 +144,7 @@ pub async fn run(
         context.spawn(async move { certificate.watch_files(report).await });
     }
     let node = tokio::select! {
-        node = join(&bootstrap) => Some(node.inspect_err(mark_if_corrupt)?),
+        node = join(&bootstrap, hook) => Some(node.inspect_err(mark_if_corrupt)?),
         () = stop_requested.cancelled() => None,
         () = context.store_failed.cancelled() => None,
     };
@@ -271,7 +273,7 @@ pub fn check_cpu_features() -> anyhow::Result<()> {
 
 /// Binds all ports as [`run`] does, then releases them.
 pub fn check_ports(config: &Config) -> anyhow::Result<()> {
-    let fd_budget = FdBudget::allocate(config.session.sessions_max);
+    let fd_budget = FdBudget::allocate(config);
     Ports::bind(config, &fd_budget).map(drop)
 }
 
@@ -359,7 +361,7 @@ fn start_syncer(store: Arc<dyn Store>, failed: CancellationToken) -> anyhow::Res
 
 /// Waits until the node belongs to a cluster, then builds its core on the real disk, network and
 /// clock.
-async fn join(bootstrap: &Arc<Bootstrap>) -> anyhow::Result<Core> {
+async fn join(bootstrap: &Arc<Bootstrap>, hook: Option<BeforeSendHook>) -> anyhow::Result<Core> {
     let context = &bootstrap.context;
     let plan = bootstrap.wait_for_cluster().await?;
     bootstrap.announce().await?;
@@ -370,7 +372,7 @@ async fn join(bootstrap: &Arc<Bootstrap>) -> anyhow::Result<Core> {
     ));
     context.spawn(identity::keep_updated(Arc::clone(context)));
     context.spawn(admin_secret_files::keep_updated(Arc::clone(context)));
-    let core = Core::build(Arc::clone(context), links, plan).await?;
+    let core = Core::build(Arc::clone(context), links, plan, hook).await?;
     housekeeping::start(&core.replicas);
     Ok(core)
 }

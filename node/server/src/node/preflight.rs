@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use roost_base::config::Config;
 use roost_cluster::tls::public_certificate::Certificate;
 use roost_messaging::media::Bucket;
+use roost_messaging::webhooks::before_send::BeforeSendHook;
 use roost_messaging::{push, sms};
 
 /// The certificate, keys and external services that the config refers to.
@@ -16,6 +17,7 @@ pub struct Resources {
     pub certificate: Option<Arc<Certificate>>,
     pub(super) sms_provider: Option<sms::Provider>,
     pub(super) push_services: push::PushClients,
+    pub(super) hook: Option<BeforeSendHook>,
     pub(super) bucket: Option<Bucket>,
 }
 
@@ -28,6 +30,7 @@ pub async fn preflight(config: &Config) -> anyhow::Result<Resources> {
         certificate: load_certificate(config).await?,
         sms_provider: sms::Provider::load(&config.sms)?,
         push_services: push::PushClients::load(&config.push)?,
+        hook: BeforeSendHook::load(&config.before_send)?,
         bucket: Bucket::open(&config.media).context("failed to open media.bucket")?,
     })
 }

@@ -1,6 +1,7 @@
 //! Generates rows from the outboxes of other shards.
 
 use prost::Message as _;
+use roost_base::auth::ClusterSecret;
 use roost_base::ids::ShardId;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::*;
@@ -38,6 +39,10 @@ impl Generator<'_> {
             Content::ContactCheck(_) => (Content::ContactCheck(self.contact_check()), to),
             Content::MemberLeft(_) => (Content::MemberLeft(self.member_left()), to),
             Content::ErasedPeer(_) => (Content::ErasedPeer(self.erased_peer()), to),
+            Content::WithdrawnSender(_) => {
+                let sender = ClusterSecret::default().user_hash(&self.account());
+                (Content::WithdrawnSender(sender.0.to_vec().into()), to)
+            }
             Content::RecoveredShard(_) => (Content::RecoveredShard(self.usually(0) as u32), to),
         };
         InboundItem {

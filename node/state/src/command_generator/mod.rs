@@ -491,7 +491,11 @@ impl Generator<'_> {
                 to: self.account(),
                 seq: self.number_below(8),
             }),
-            Kind::RevokeTokens(_) => Kind::RevokeTokens(RevokeTokens {
+            Kind::WithdrawMessages(_) => Kind::WithdrawMessages(WithdrawMessages {
+                user: self.account(),
+            }),
+            Kind::ReplayLockout(_) => Kind::ReplayLockout(ReplayLockout {
+                suspended: self.flag().then(|| self.rarely()),
                 user: self.account(),
                 user_hash: vec![self.byte() % 2; 16].into(),
                 tokens: Some(RevokedTokens {

@@ -48,7 +48,14 @@ impl Generator<'_> {
             file_id: self.rarely_with(Self::name),
             sent_at_ms: self.usually(now),
             ttl_ms: self.choose(&[HOUR_MS, DAY_MS, 30 * DAY_MS]),
-            rejection: self.rarely_with(|_| Code::TooLarge.into()),
+            rejection: self.rarely_with(|it| {
+                let code = it.choose(&[Code::PolicyViolation, Code::Unavailable]);
+                Some(Box::new(roost_proto::v1::Error {
+                    code: code.into(),
+                    retryable: code == Code::Unavailable,
+                    ..Default::default()
+                }))
+            }),
             urgent: self.rarely(),
             is_hidden: self.rarely(),
             owner_since_ms: if self.rarely() { self.now_ms } else { 0 },
@@ -349,7 +356,11 @@ impl Generator<'_> {
     fn moderation(&mut self) -> Moderation {
         let action = match self.byte() % 8 {
             0 => moderation::Action::DeleteGroup(true),
-            1..=3 => moderation::Action::DeleteMessage(self.number_below(8)),
+            1 | 2 => moderation::Action::DeleteMessage(self.number_below(8)),
+            3 => moderation::Action::DeleteReported(ReportedMessage {
+                author: self.account(),
+                seq: self.number_below(8),
+            }),
             _ => moderation::Action::Restrict(Restriction {
                 list: i32::from(self.byte() % 4),
                 user: self.account(),

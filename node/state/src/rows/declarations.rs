@@ -341,6 +341,12 @@ rows! {
         restore: Unchanged, export: Json(export::departure),
         new_owner: Keep("the group still has the id, and the export omits the former owner's rows"),
     }
+    /// The client time up to which a sender's undelivered messages are withdrawn. Kept until the
+    /// shard has scanned its queues.
+    Withdrawal = 45, (sender: UserHash) => Number {
+        caching: Uncached, owner: Hashed, split: Both, erasure: Keep(HASHED), purge: Lazily,
+        restore: Unchanged, export: Omit(HASHED), new_owner: Keep(HASHED),
+    }
 }
 
 /// Returns the user that a job belongs to, or `None` if both halves of a split must run it.
@@ -355,6 +361,7 @@ fn user_of_job(job: job::Job) -> Option<String> {
         job::Job::ExpireSignUp(_)
         | job::Job::ExpireFileRecipients(_)
         | job::Job::ForgetUpload(_)
+        | job::Job::Withdraw(_)
         | job::Job::Reconcile(_) => None,
     }
 }

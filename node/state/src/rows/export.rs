@@ -175,7 +175,7 @@ pub(super) fn settings(_: &User, _: String, settings: AccountSettings) -> Object
         next_media_expiry_ms: _,
         lookup_budget_refilled_ms: _,
         report_hashes: _,
-        last_deletion_hash: _,
+        moderated_hashes: _,
         predecessor_erased_ms: _,
     } = settings;
     let targets = push_targets.iter().map(|target| {

@@ -81,6 +81,7 @@ fn golden_keys(owner: &str) -> Vec<(Bytes, &'static str)> {
         (key(Withheld, (u, a, 9)), "2a 7500 aa* 0000000000000009"),
         (key(Inherited, (u, a)), "2b 7500 aa*"),
         (key(Departure, (u, 9, v)), "2c 7500 0000000000000009 7600"),
+        (key(Withdrawal, a), "2d aa*"),
     ]
 }
 

@@ -416,6 +416,15 @@ pub fn item(position: u64) -> SendItem {
     }
 }
 
+/// Returns a `SendItem.rejection`.
+pub fn session_rejection(code: Code) -> Option<Box<roost_proto::v1::Error>> {
+    Some(Box::new(roost_proto::v1::Error {
+        code: code.into(),
+        retryable: code == Code::Unavailable,
+        ..Default::default()
+    }))
+}
+
 pub fn add(user: &str, name: &str) -> command::Command {
     command::Command::AddDevice(AddDevice {
         user: user.into(),

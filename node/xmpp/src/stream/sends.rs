@@ -263,6 +263,7 @@ pub(super) fn rejection_condition(rejection: &ServerError) -> &'static str {
     match rejection.code {
         Code::NotFound => "item-not-found",
         Code::Forbidden => "forbidden",
+        Code::PolicyViolation => "policy-violation",
         Code::QueueFull | Code::SenderQuota => "resource-constraint",
         Code::TooLarge | Code::Invalid => "not-acceptable",
         _ => "service-unavailable",

@@ -25,6 +25,7 @@ pub(super) fn context(
     let limiter = Limiter::new(Arc::clone(&router), &config.session);
     Arc::new(SessionContext {
         origin: super::Origin::Client,
+        hook: None,
         owner_since_ms: 0,
         shard_time: order::ShardTime::new(0),
         router,
@@ -55,7 +56,7 @@ async fn undecodable_frame_gets_goodbye() {
         })),
     };
     let peers = Arc::new(MockPeers::new(|_, _| Some(authenticated_response())));
-    let sessions = Sessions::new(router(&peers));
+    let sessions = Sessions::new(router(&peers), None);
     let undecodable = || Err(FrameReadError::Frame(error.clone()));
     for frames in [vec![undecodable()], vec![Ok(hello), undecodable()]] {
         let incoming = futures::stream::iter(frames).chain(futures::stream::pending());
@@ -96,7 +97,7 @@ async fn rate_limited_messages_get_retry_delay() {
     let incoming = futures::stream::iter(frames).chain(futures::stream::pending());
 
     let peers = MockPeers::new(|_, request| accept_all(request)).with_attachments();
-    let sessions = Sessions::new(router(&Arc::new(peers)));
+    let sessions = Sessions::new(router(&Arc::new(peers)), None);
     let responses = sessions.spawn(incoming, Connection::default());
     let responses: Vec<_> = responses.take(1 + TOTAL + 1).collect().await;
     let errors = responses.iter().filter_map(|frame| match &frame.frame {
@@ -127,7 +128,7 @@ async fn flood_of_rejected_frames_is_read_slowly() {
     });
     let incoming = Box::pin(incoming.chain(futures::stream::pending()));
     let peers = MockPeers::new(|_, request| accept_all(request)).with_attachments();
-    let sessions = Sessions::new(router(&Arc::new(peers)));
+    let sessions = Sessions::new(router(&Arc::new(peers)), None);
     let start = tokio::time::Instant::now();
     let responses = sessions.spawn(incoming, Connection::default());
     assert_eq!(responses.take(1 + FRAMES).count().await, 1 + FRAMES);
@@ -161,7 +162,7 @@ async fn partitioned_node_redirects_all_clients() {
     let members = (1..=3).map(|number| (ReplicaId(number.into()), node(number)));
     let members: BTreeMap<_, _> = members.collect();
     replicas.open(&local, Some(members)).await.unwrap();
-    let sessions = Sessions::new(Arc::new(Router::new(Arc::clone(&replicas))));
+    let sessions = Sessions::new(Arc::new(Router::new(Arc::clone(&replicas))), None);
     let connect = || {
         let idle_client = futures::stream::pending::<Result<ClientFrame, FrameReadError>>();
         sessions.spawn(idle_client, Connection::default())
@@ -195,7 +196,7 @@ async fn partitioned_node_redirects_all_clients() {
 /// timed out.
 #[tokio::test]
 async fn stopping_node_lists_other_nodes_with_same_name() {
-    let sessions = Sessions::new(router(&Arc::new(MockPeers::new(|_, _| None))));
+    let sessions = Sessions::new(router(&Arc::new(MockPeers::new(|_, _| None))), None);
     let idle_client = futures::stream::pending::<Result<ClientFrame, FrameReadError>>();
     let mut frames = sessions.spawn(idle_client, Connection::default());
     sessions.drain(Duration::from_secs(1)).await;
@@ -213,7 +214,7 @@ async fn stopping_node_lists_other_nodes_with_same_name() {
 async fn busiest_node_redirects_some_clients() {
     let peers = MockPeers::new(|_, request| accept_all(request)).with_attachments();
     let router = router(&Arc::new(peers));
-    let sessions = Sessions::new(Arc::clone(&router));
+    let sessions = Sessions::new(Arc::clone(&router), None);
     tokio::spawn(Arc::clone(&sessions).run_rebalancer());
     let connect = |number: u64| {
         let hello = In::Hello(Hello {

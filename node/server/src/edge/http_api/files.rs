@@ -32,10 +32,14 @@ pub(super) struct Upload {
 #[derive(Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Attachment {
+    #[schema(pattern = "^[0-9a-f]{32}$")]
     pub(super) id: String,
+    #[schema(max_length = 1024)]
     pub(super) name: String,
+    #[schema(max_length = 128)]
     pub(super) r#type: String,
     pub(super) size: u64,
+    #[schema(pattern = "^[0-9a-f]{64}$")]
     pub(super) sha256: String,
     /// In pixels. Add it to display an image uncropped.
     #[serde(skip_serializing_if = "Option::is_none")]

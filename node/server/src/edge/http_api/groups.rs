@@ -1,25 +1,30 @@
 //! The `/groups` endpoints, including moderation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use axum::response::NoContent;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_base::app_id_mapping::{self, address};
-use roost_messaging::accounts::{Accounts, AppGroup, AppUser};
+use roost_base::ids::UserId;
+use roost_messaging::accounts::{Accounts, AnyUser, AppGroup, AppUser};
 use roost_proto::accounts::Avatar;
 use roost_proto::peer::AccessListEntry;
 use roost_proto::storage::moderation::Action;
 use roost_proto::storage::{AccessList, GroupEdit, Restriction};
-use roost_proto::v1::{GroupMember, GroupRole};
+use roost_proto::v1::{self, Code, GroupMember, GroupRole};
 use roost_state::shard::MUTED_INDEFINITELY;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::pagination::{ListedUser, Page, PageRequest};
 use super::request::{
-    Caller, EmptyResult, Json, JsonResult, Path, Query, avatar_schema, invalid, is_null,
+    Address, Caller, EmptyResult, Json, JsonResult, Path, Query, avatar_schema, invalid, is_null,
 };
 use crate::edge::http_auth_and_errors::HttpError;
+
+/// Maximum number of users that one change of a group looks up concurrently.
+const LOOKUPS_IN_FLIGHT_MAX: usize = 16;
 
 /// A change creates a missing group if it is empty or has `name` or `add`. In a group that an app
 /// user has created, only `name`, `avatar` and `remove` are allowed.
@@ -28,14 +33,14 @@ use crate::edge::http_auth_and_errors::HttpError;
 pub(super) struct GroupChange {
     /// At most 128 bytes. If empty, the name is unchanged.
     #[serde(default)]
+    #[schema(max_length = 128)]
     name: String,
     /// Addresses of app users and service accounts. To post, the service account must add itself.
     #[serde(default)]
-    #[schema(max_items = 1024)]
+    #[schema(value_type = Vec<Address>, max_items = 1024)]
     add: Vec<String>,
     #[serde(default)]
-    #[schema(max_items = 1024)]
-    #[schema(nullable = false)]
+    #[schema(value_type = Vec<Address>, max_items = 1024)]
     remove: Option<Vec<String>>,
     /// New roles by address. Non-members are ignored.
     #[serde(default)]
@@ -146,6 +151,7 @@ pub(super) async fn put_group(
     let accounts = caller.accounts();
     let is_about_members = change.remove.is_some() || change.roles.is_some();
     let edit = change.into_edit()?;
+    check_users(accounts, &group, &edit).await?;
     // An empty edit would create the group, but an empty list of removals must not.
     let not_added = match is_about_members && edit == GroupEdit::default() {
         true => Vec::new(),
@@ -289,6 +295,35 @@ pub(super) async fn unmute_user(
     restrict(&caller, target, AccessList::Mutes, None).await
 }
 
+/// Rejects a removal or a role for a user who has never had an account, because the member who was
+/// meant would stay as they are.
+async fn check_users(
+    accounts: &Accounts,
+    group: &AppGroup,
+    edit: &GroupEdit,
+) -> Result<(), v1::Error> {
+    let with_roles = edit.roles.iter().map(|member| &member.user);
+    let mut users: BTreeSet<_> = edit.remove.iter().chain(with_roles).cloned().collect();
+    // `not_added` reports these.
+    users.retain(|user| !edit.add.contains(user) && !UserId::is_phone_user(user));
+    if users.is_empty() {
+        return Ok(());
+    }
+    match accounts.app_group(group).await {
+        Ok(group) => users.retain(|user| !group.members.iter().any(|it| it.user == *user)),
+        Err(error) if error.code() == Code::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    let check = async |user: String| {
+        let user = AnyUser::from_address(&user)?;
+        accounts.known_user(&user).await.map(drop)
+    };
+    let checks = stream::iter(users)
+        .map(check)
+        .buffered(LOOKUPS_IN_FLIGHT_MAX);
+    checks.try_collect().await
+}
+
 /// Stores a ban or mute with this `Restriction.mute_ends_ms`, or lifts it.
 async fn restrict(
     caller: &Caller,
@@ -296,9 +331,11 @@ async fn restrict(
     list: AccessList,
     mute_ends_ms: Option<u64>,
 ) -> EmptyResult {
+    let user = AppUser::from_address(&user)?;
+    caller.accounts().known_user(&user).await?;
     let restriction = Restriction {
         list: list.into(),
-        user: AppUser::from_address(&user)?.id().to_string(),
+        user: user.id().to_string(),
         is_listed: mute_ends_ms.is_some(),
         mute_ends_ms: mute_ends_ms.unwrap_or(0),
     };

@@ -1,20 +1,21 @@
-//! The `/messages` and `/broadcasts` endpoints.
+//! The `/messages`, `/broadcasts`, `/reactions` and `/typing` endpoints.
 
 use axum::response::NoContent;
 use prost::Message as _;
 use roost_base::app_id_mapping::{self, address};
 use roost_base::ids::{UserId, validate_message_id};
 use roost_cluster::router::client_errors;
+use roost_messaging::accounts::AnyUser;
 use roost_messaging::webhooks::{self, Content, LocalSession};
 use roost_proto::content;
-use roost_proto::v1::{self, Code, Custom, File, Kind, SendResponse};
+use roost_proto::v1::{self, Code, Cursor, Custom, File, Kind, Reference, Relation, SendResponse};
 use roost_state::shard::ANY_READER;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::ToSchema;
 
 use super::files::Attachment;
-use super::request::{Caller, EmptyResult, Json, JsonResult, Path, invalid};
+use super::request::{Address, Caller, EmptyResult, Json, JsonResult, Path, invalid};
 use crate::edge::http_auth_and_errors::{HttpError, Rejection};
 
 /// Maximum number of recipients of one broadcast.
@@ -32,7 +33,7 @@ macro_rules! message_type {
             /// id are deduplicated for 7 days. Reusing an id with different content returns 409.
             #[schema(min_length = 1, max_length = 64)]
             id: String,
-            $($to)*,
+            $($to)*
             /// The text, the file's caption, or the fallback of a custom message. Required without
             /// `file`. By default, at most 64 KiB.
             #[serde(default)]
@@ -52,6 +53,7 @@ macro_rules! message_type {
                     file: self.file.as_ref(),
                     custom: self.custom.as_ref(),
                     ttl_ms: self.ttl_ms,
+                    relates_to: None,
                 }
             }
         }
@@ -60,27 +62,75 @@ macro_rules! message_type {
 
 message_type!(
     /// A message for the user or group with the address `to`.
-    NewMessage { to: String }
+    NewMessage {
+        #[schema(value_type = Address)]
+        to: String,
+        /// The message that this one quotes.
+        reply_to: Option<EarlierMessage>,
+    }
 );
 message_type!(
     /// A message for each of the users with the addresses in `to`.
-    NewBroadcast { #[schema(min_items = 1, max_items = 1000)] to: Vec<String> }
+    NewBroadcast { #[schema(value_type = Vec<Address>, min_items = 1, max_items = 1000)] to: Vec<String>, }
 );
 
 /// A message without its recipients.
+#[derive(Default)]
 struct Draft<'a> {
     id: &'a str,
     text: &'a str,
     file: Option<&'a Attachment>,
     custom: Option<&'a webhooks::Custom>,
     ttl_ms: u64,
+    relates_to: Option<Reference>,
+}
+
+/// An earlier message in the same chat.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct EarlierMessage {
+    /// Its author's address.
+    #[schema(value_type = Address)]
+    from: String,
+    /// Its `seq` in the webhook's request, or in the response to `POST /messages`.
+    #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
+    seq: u64,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct MessageEdit {
+    /// The new text, or a file's new caption.
+    #[schema(min_length = 1)]
+    text: String,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewReaction {
+    /// The address of the user or group whose chat has the message.
+    #[schema(value_type = Address)]
+    to: String,
+    message: EarlierMessage,
+    /// One emoji, which replaces the service account's earlier reaction. Empty removes that.
+    #[schema(max_length = 32)]
+    emoji: String,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Typing {
+    /// The address of a user, or of a group with up to 64 members.
+    #[schema(value_type = Address)]
+    to: String,
+    is_typing: bool,
 }
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Recipients {
     /// The users' addresses.
-    #[schema(min_items = 1, max_items = 1000)]
+    #[schema(value_type = Vec<Address>, min_items = 1, max_items = 1000)]
     to: Vec<String>,
 }
 
@@ -125,7 +175,13 @@ pub(super) async fn send_message(
     Json(message): Json<NewMessage>,
 ) -> JsonResult<MessageStatus> {
     let to = app_id_mapping::parse(&message.to).map_err(invalid)?;
-    let content = message.draft().content(&caller)?;
+    let reply_to = message.reply_to.as_ref();
+    let relates_to = reply_to.map(|it| it.reference(Relation::Reply, &to, &caller));
+    let draft = Draft {
+        relates_to: relates_to.transpose()?,
+        ..message.draft()
+    };
+    let content = draft.content(&caller)?;
     let mut session = open_session(&caller).await?;
     if let Err(file_error) = check_file(&caller, message.file.as_ref(), to.as_str()).await {
         // A file is deleted once it is downloaded, which must not make a retry fail.
@@ -170,6 +226,73 @@ pub(super) async fn get_message_status(
     let to = app_id_mapping::parse(&to).map_err(invalid)?;
     let mut session = open_session(&caller).await?;
     Ok(Json(session.status(&to, &id).await?.into()))
+}
+
+/// Edit a message that this service account sent in the last 7 days.
+#[utoipa::path(patch, path = "/messages/{to}/{id}", security(("token" = ["send"])),
+    params(("to" = String, Path), ("id" = String, Path)), request_body = MessageEdit,
+    responses((status = 204, description = "Fsynced on a majority.")))]
+pub(super) async fn edit_message(
+    caller: Caller,
+    Path((to, id)): Path<(String, String)>,
+    Json(MessageEdit { text }): Json<MessageEdit>,
+) -> EmptyResult {
+    validate_message_id(&id).map_err(invalid)?;
+    let to = app_id_mapping::parse(&to).map_err(invalid)?;
+    let mut session = open_session(&caller).await?;
+    let original = Reference {
+        relation: Relation::Edit.into(),
+        author: caller.identity.user.to_string(),
+        message_ref: session.status(&to, &id).await?.message_ref,
+    };
+    revise(&caller, session, &to, original, &text).await
+}
+
+/// React to a message with an emoji, or remove the reaction.
+#[utoipa::path(post, path = "/reactions", security(("token" = ["send"])),
+    request_body = NewReaction, responses((status = 204, description = "Fsynced on a majority.")))]
+pub(super) async fn react(caller: Caller, Json(reaction): Json<NewReaction>) -> EmptyResult {
+    let to = app_id_mapping::parse(&reaction.to).map_err(invalid)?;
+    let target = (reaction.message).reference(Relation::Reaction, &to, &caller)?;
+    let session = open_session(&caller).await?;
+    revise(&caller, session, &to, target, &reaction.emoji).await
+}
+
+/// Show or hide that this service account is typing. Apps hide it after a few seconds, so repeat
+/// the call every 3 s.
+#[utoipa::path(post, path = "/typing", security(("token" = ["send"])), request_body = Typing,
+    responses((status = 204, description = "Passed on to the devices that are online.")))]
+pub(super) async fn set_typing(caller: Caller, Json(typing): Json<Typing>) -> EmptyResult {
+    let to = app_id_mapping::parse(&typing.to).map_err(invalid)?;
+    let (accounts, service) = (caller.accounts(), &caller.identity);
+    if to.to_ref().is_group() {
+        accounts.get_group(service, to.as_str()).await?;
+    } else {
+        accounts
+            .known_user(&AnyUser::from_address(&typing.to)?)
+            .await?;
+    }
+    (accounts.set_typing(&service.user, &to, typing.is_typing)).await?;
+    Ok(NoContent)
+}
+
+/// Sends an edit or reaction. Repeating one changes nothing, so each attempt has a new id.
+async fn revise(
+    caller: &Caller,
+    mut session: LocalSession,
+    to: &UserId,
+    target: Reference,
+    text: &str,
+) -> EmptyResult {
+    let id = uuid::Uuid::new_v4().to_string();
+    let draft = Draft {
+        id: &id,
+        text,
+        relates_to: Some(target),
+        ..Draft::default()
+    };
+    session.send(to, &id, &draft.content(caller)?).await?;
+    Ok(NoContent)
 }
 
 /// Delete a message that this service account sent in the last 7 days, for everyone.
@@ -227,6 +350,32 @@ fn parse_recipients(addresses: &[String]) -> Result<Vec<UserId>, HttpError> {
     recipients.collect()
 }
 
+impl EarlierMessage {
+    /// Returns the reference to this message of the caller's chat with `to`.
+    fn reference(
+        &self,
+        relation: Relation,
+        to: &UserId,
+        caller: &Caller,
+    ) -> Result<Reference, HttpError> {
+        let author = AnyUser::from_address(&self.from)?;
+        if !to.to_ref().is_group() && ![to, &caller.identity.user].contains(&author.id()) {
+            return Err(invalid("`from` is not a participant of this chat"));
+        }
+        if !(1..1 << 53).contains(&self.seq) {
+            return Err(invalid("`seq` must be the seq of a message"));
+        }
+        Ok(Reference {
+            relation: relation.into(),
+            author: author.id().to_string(),
+            message_ref: Some(Cursor {
+                incarnation: 0,
+                seq: self.seq,
+            }),
+        })
+    }
+}
+
 impl Draft<'_> {
     /// Validates and encodes the message. Failing here leaves its id unused.
     fn content(&self, caller: &Caller) -> Result<Content, HttpError> {
@@ -234,6 +383,9 @@ impl Draft<'_> {
         let mut content = Content {
             ttl_ms: self.ttl_ms,
             hash: self.hash(caller),
+            // A reply follows its message, even if the clocks of the two shards differ.
+            after_order: self.target_seq(),
+            relates_to: self.relates_to.clone(),
             ..Content::text(self.text)
         };
         if let Some(file) = self.file {
@@ -261,9 +413,11 @@ impl Draft<'_> {
             };
             (content.kind, content.body) = (Kind::Custom, custom.encode_to_vec().into());
         }
-        content::Content::parse(content.kind, &content.body, None).map_err(invalid)?;
+        let meaning =
+            content::Content::parse(content.kind, &content.body, self.relates_to.as_ref());
+        let is_reaction = matches!(meaning.map_err(invalid)?, content::Content::Reaction { .. });
         let queue = &caller.sessions.router.context.config.queue;
-        if content.body.is_empty() {
+        if content.body.is_empty() && !is_reaction {
             Err(invalid("a message requires `text` or `file`"))
         } else if self.ttl_ms > queue.ttl_max_ms {
             Err(invalid(format!(
@@ -278,11 +432,17 @@ impl Draft<'_> {
         }
     }
 
+    /// Returns the seq of the message that this one relates to, or 0.
+    fn target_seq(&self) -> u64 {
+        let target = self.relates_to.as_ref().and_then(|it| it.message_ref);
+        target.unwrap_or_default().seq
+    }
+
     /// Returns a nonzero hash of the content. It is keyed, because it outlives the message. It
     /// omits the file's id, so that a retry may upload the file again.
     fn hash(&self, caller: &Caller) -> u64 {
         let file = self.file.map(|file| (&file.name, &file.sha256));
-        let content = json!([self.text, file, self.custom]).to_string();
+        let content = json!([self.text, file, self.custom, self.target_seq()]).to_string();
         let hash = caller
             .sessions
             .router

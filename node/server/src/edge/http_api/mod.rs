@@ -4,6 +4,7 @@
 //! The handlers' annotations and types generate the [`openapi`] description, and the description
 //! decides what [`request::admit`] accepts: the scope, and whether a query or a body is allowed.
 
+mod accounts;
 mod files;
 mod groups;
 mod messages;
@@ -48,7 +49,10 @@ fn operations() -> Vec<UtoipaMethodRouter> {
     vec![
         routes!(messages::send_message),
         routes!(messages::get_message_status),
+        routes!(messages::edit_message),
         routes!(messages::delete_own_message),
+        routes!(messages::react),
+        routes!(messages::set_typing),
         routes!(messages::broadcast),
         routes!(messages::delete_broadcast),
         routes!(files::upload_file),
@@ -78,6 +82,13 @@ fn operations() -> Vec<UtoipaMethodRouter> {
         routes!(groups::list_mutes),
         routes!(groups::mute_user),
         routes!(groups::unmute_user),
+        routes!(accounts::get_account),
+        routes!(accounts::suspend_account),
+        routes!(accounts::resume_account),
+        routes!(accounts::sign_out_account),
+        routes!(accounts::erase_account),
+        routes!(accounts::delete_reported_message),
+        routes!(accounts::delete_reported_file),
     ]
 }
 

@@ -1,18 +1,63 @@
 //! The OpenAPI 3.1 description. `proto/openapi.json` is a generated copy.
 
+use roost_messaging::webhooks::before_send::{BeforeSendRequest, BeforeSendResponse};
 use roost_messaging::webhooks::{WebhookRequest, WebhookResponse};
-use utoipa::OpenApi as _;
+use serde_json::{Value, json};
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{Content, Paths, Ref, RefOr, ResponseBuilder, Server};
+use utoipa::{IntoParams, OpenApi as _};
 use utoipa_axum::router::OpenApiRouter;
 
+use super::request::Address;
 use super::{BASE_PATH, operations};
 use crate::edge::http_auth_and_errors::Rejection;
 
-const REJECTED: &str = "400 INVALID, 401 UNAUTHENTICATED, 403 FORBIDDEN or SUSPENDED, 404 \
-    NOT_FOUND, 409 ALREADY_EXISTS, 413 TOO_LARGE and 507 QUEUE_FULL or SENDER_QUOTA are permanent \
-    errors. After 429, 500 or 503, or if there is no response, repeat the request.";
+/// The error statuses: their number, the name of their response, and its description.
+const ERRORS: [(u16, &str, &str); 10] = [
+    (400, "Invalid", "The request is invalid. Do not repeat it."),
+    (
+        401,
+        "Unauthenticated",
+        "The token is missing, wrong or revoked.",
+    ),
+    (
+        403,
+        "Forbidden",
+        "The token lacks the scope, or the action is not allowed.",
+    ),
+    (
+        404,
+        "NotFound",
+        "A user, group, message or file does not exist.",
+    ),
+    (
+        409,
+        "AlreadyExists",
+        "The id has been used for another message.",
+    ),
+    (
+        413,
+        "TooLarge",
+        "The request, message or file is too large.",
+    ),
+    (
+        429,
+        "TooManyRequests",
+        "A rate limit is exceeded. Repeat the request.",
+    ),
+    (
+        500,
+        "Internal",
+        "The outcome is unknown. Repeat the request.",
+    ),
+    (
+        503,
+        "Unavailable",
+        "The cluster cannot serve the request now. Repeat it.",
+    ),
+    (507, "QueueFull", "A queue, group or file quota is full."),
+];
 
 #[derive(utoipa::OpenApi)]
 #[openapi(
@@ -26,41 +71,65 @@ const REJECTED: &str = "400 INVALID, 401 UNAUTHENTICATED, 403 FORBIDDEN or SUSPE
             number, the name of a service account, or any other Roost id. See docs/build/backend-api.md.",
         license(name = "Apache 2.0", identifier = "Apache-2.0"),
     ),
-    components(schemas(Rejection, WebhookRequest, WebhookResponse))
+    components(schemas(
+        Address,
+        Rejection,
+        WebhookRequest,
+        WebhookResponse,
+        BeforeSendRequest,
+        BeforeSendResponse
+    ))
 )]
 struct Api;
 
 #[derive(utoipa::OpenApi)]
-#[openapi(paths(receive_messages))]
+#[openapi(paths(receive_messages, check_messages))]
 struct Webhooks;
 
-/// Receive messages or events.
-#[utoipa::path(post, path = "messages", request_body = WebhookRequest,
-    params(
-        ("Roost-Timestamp" = u64, Header, description = "Seconds since the Unix epoch."),
-        ("Roost-Signature" = String, Header, description = "`sha256=` followed by the hex-encoded \
-            HMAC-SHA-256 of the timestamp, a period and the body, keyed with the webhook secret."),
-    ),
-    responses((status = "2XX", body = WebhookResponse, description = "Acknowledges the request, \
-        which is repeated after any other response or a 10 s timeout.")))]
+/// The headers of a signed request.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "it only describes the headers")]
+struct Signature {
+    /// Seconds since the Unix epoch.
+    #[param(rename = "Roost-Timestamp")]
+    timestamp: u64,
+    /// `sha256=` followed by the hex-encoded HMAC-SHA-256 of the timestamp, a period and the body,
+    /// keyed with the secret.
+    #[param(rename = "Roost-Signature")]
+    signature: String,
+}
+
+/// Receive a service account's messages or events.
+#[utoipa::path(post, path = "messages", tag = "webhooks", request_body = WebhookRequest,
+    params(Signature),
+    responses((status = 200, body = WebhookResponse, description = "Acknowledges the request, as \
+        does any 2xx status. It is repeated after any other status or a 10 s timeout.")))]
 #[expect(dead_code, reason = "the app's backend implements this operation")]
 fn receive_messages() {}
+
+/// Allow or reject users' messages, at `before_send.url`.
+#[utoipa::path(post, path = "before_send", tag = "webhooks", request_body = BeforeSendRequest,
+    params(Signature),
+    responses((status = 200, body = BeforeSendResponse, description = "The verdicts.")))]
+#[expect(dead_code, reason = "the app's backend implements this operation")]
+fn check_messages() {}
 
 /// Returns the description as JSON. `base_path` is the path of `web.url`.
 pub(super) fn describe(base_path: &str) -> String {
     let mut router = OpenApiRouter::with_openapi(Api::openapi());
     for (schemas, mut paths, handler) in operations() {
-        for item in paths.paths.values_mut() {
+        for (path, item) in &mut paths.paths {
+            let is_read = item.get.is_some();
             let methods = [
                 &mut item.get,
                 &mut item.put,
                 &mut item.post,
+                &mut item.patch,
                 &mut item.delete,
             ];
             for operation in methods.into_iter().flatten() {
-                let rejected = || RefOr::Ref(Ref::from_response_name("Rejected"));
-                let errors = ["4XX", "5XX"].map(|status| (status.to_owned(), rejected()));
-                operation.responses.responses.extend(errors);
+                complete(operation, path, is_read);
             }
         }
         router = router.routes((schemas, paths, handler));
@@ -73,20 +142,92 @@ pub(super) fn describe(base_path: &str) -> String {
         .scheme(HttpAuthScheme::Bearer)
         .description(Some("The token printed by `roost account token`."));
     components.add_security_scheme("token", SecurityScheme::Http(token.build()));
-    let rejection = Content::new(Some(Ref::from_schema_name("Rejection")));
-    let rejected = ResponseBuilder::new()
-        .description(REJECTED)
-        .content("application/json", rejection);
-    components
-        .responses
-        .insert("Rejected".to_owned(), rejected.build().into());
-    api.to_pretty_json().expect("all keys are strings") + "\n"
+    for (_, name, description) in ERRORS {
+        let rejection = Content::new(Some(Ref::from_schema_name("Rejection")));
+        let response = ResponseBuilder::new().description(description);
+        let response = response.content("application/json", rejection).build();
+        components
+            .responses
+            .insert(name.to_owned(), response.into());
+    }
+    let mut api = json!(api);
+    refine(&mut api);
+    format!("{api:#}\n")
+}
+
+/// Adds the constraints that utoipa cannot express, and removes what misleads generators.
+fn refine(api: &mut Value) {
+    let operations = children(&mut api["paths"]).into_iter().flat_map(children);
+    for operation in operations {
+        // An optional body may be absent, but not null.
+        if let Some(schema) = operation.pointer_mut("/requestBody/content/application~1json/schema")
+            && let Some(object) = schema.pointer("/oneOf/0")
+        {
+            *schema = object.clone();
+        }
+        let parameters = operation
+            .get_mut("parameters")
+            .into_iter()
+            .flat_map(children);
+        for parameter in parameters {
+            let constraints = match parameter["name"].as_str() {
+                Some("user" | "to" | "from") => json!({"$ref": "#/components/schemas/Address"}),
+                Some("id") => json!({"type": "string", "minLength": 1, "maxLength": 255}),
+                Some("cursor") => json!({"type": "string", "pattern": "^[A-Za-z0-9_-]*$"}),
+                Some(_) | None => continue,
+            };
+            parameter["schema"] = constraints;
+        }
+    }
+    let schemas = &mut api["components"]["schemas"];
+    for name in ["NewMessage", "NewBroadcast"] {
+        let is_absent = |field: &str| json!({"properties": {field: {"type": "null"}}});
+        schemas[name]["if"] = is_absent("file");
+        schemas[name]["then"] =
+            json!({"required": ["text"], "properties": {"text": {"minLength": 1}}});
+        schemas[name]["else"] = is_absent("custom");
+    }
+    // utoipa copies the type of a page's items, for which generators would invent a name.
+    for (name, schema) in schemas.as_object_mut().into_iter().flatten() {
+        if let Some(item) = name.strip_prefix("Page_") {
+            let item = json!({"$ref": format!("#/components/schemas/{item}")});
+            schema["properties"]["items"]["items"] = item;
+        }
+    }
+}
+
+fn children(value: &mut Value) -> Vec<&mut Value> {
+    match value {
+        Value::Array(items) => items.iter_mut().collect(),
+        Value::Object(fields) => fields.values_mut().collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Adds an operation's errors, and the tag by which generators group it into a class.
+fn complete(operation: &mut Operation, path: &str, is_read: bool) {
+    let tag = match path.split('/').nth(1) {
+        Some(tag @ ("accounts" | "files" | "groups" | "users")) => tag,
+        Some(_) | None => "messages",
+    };
+    operation.tags = Some(vec![tag.to_owned()]);
+    for (status, name, _) in ERRORS {
+        let is_possible = match status {
+            409 => path == "/messages",
+            507 => !is_read,
+            _ => true,
+        };
+        if is_possible {
+            let response = RefOr::Ref(Ref::from_response_name(name));
+            (operation.responses.responses).insert(status.to_string(), response);
+        }
+    }
 }
 
 /// Returns the path and the description of one handler.
 pub(super) fn only_operation(paths: &Paths) -> (&str, &Operation) {
     let mut operations = paths.paths.iter().flat_map(|(path, item)| {
-        let methods = [&item.get, &item.put, &item.post, &item.delete];
+        let methods = [&item.get, &item.put, &item.post, &item.patch, &item.delete];
         methods.into_iter().flatten().map(move |it| (&path[..], it))
     });
     operations.next().expect("a handler has an operation")

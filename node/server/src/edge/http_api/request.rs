@@ -20,7 +20,9 @@ use roost_proto::v1::Code;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value, json};
+use utoipa::ToSchema;
 use utoipa::openapi::path::Operation;
+use utoipa::openapi::schema::SchemaType;
 use utoipa::openapi::{Object, ObjectBuilder, Type};
 
 use crate::edge::http_auth_and_errors::{self, HttpError};
@@ -60,6 +62,13 @@ pub(super) struct Query<T>(pub(super) T);
 
 /// A JSON object as the body of a request or response. A request without a body has an empty one.
 pub(super) struct Json<T>(pub(super) T);
+
+/// `user:ID` or `group:ID` with your app's own id, a phone number, the name of a service account, or
+/// any other Roost id.
+#[derive(ToSchema)]
+#[schema(pattern = r"^((user|group):[\s\S]{1,255}|\+[1-9][0-9]{6,14}|[a-z][a-z0-9._-]{0,63})$")]
+#[expect(dead_code, reason = "it only describes a string")]
+pub(super) struct Address(String);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -195,7 +204,10 @@ pub(super) fn is_null<'a, D: Deserializer<'a>>(input: D) -> Result<bool, D::Erro
 
 /// Returns the schema of an `avatar` field.
 pub(super) fn avatar_schema() -> Object {
-    let schema = ObjectBuilder::new().schema_type(Type::Null);
+    // Generators do not support a type that is only null.
+    let schema =
+        ObjectBuilder::new().schema_type(SchemaType::from_iter([Type::String, Type::Null]));
+    let schema = schema.enum_values(Some([Value::Null]));
     schema.description(Some("Null removes the avatar.")).build()
 }
 

@@ -1,11 +1,11 @@
-//! The `/users` endpoints. Moderation, suspensions, sign-outs and erasures are recorded in the
-//! audit log, so that `roost restore --replay` can reapply them.
+//! The `/users` endpoints, which reach only app users.
 
 use axum::response::NoContent;
-use roost_base::app_id_mapping::{self, address};
+use roost_base::app_id_mapping::address;
 use roost_base::audit_log::Action;
 use roost_cluster::router::client_errors;
-use roost_messaging::accounts::{Accounts, AppUser};
+use roost_messaging::accounts::{Accounts, AnyUser, AppUser};
+use roost_proto::peer::AccountState;
 use roost_proto::storage::AccessList;
 use roost_proto::v1::Code;
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,8 @@ pub(super) struct UserChange {
     /// The display name, truncated to 128 bytes. If empty, the name is unchanged.
     #[serde(default)]
     name: String,
-    /// If true, closes the user's sessions and rejects new ones. If false, lifts the suspension.
+    /// If true, closes the user's sessions and rejects new ones, even after an erasure. If false,
+    /// lifts the suspension.
     suspended: Option<bool>,
     #[serde(default, rename = "avatar", deserialize_with = "is_null")]
     #[schema(schema_with = avatar_schema)]
@@ -40,6 +41,8 @@ pub(super) struct User {
     roost_id: String,
     name: String,
     suspended: bool,
+    /// Whether the account has been erased, so that only its suspension is left.
+    is_erased: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -70,7 +73,13 @@ pub(super) struct ExportedItem {
     params(("id" = String, Path)),
     responses((status = 200, body = User, description = "The current state.")))]
 pub(super) async fn get_user(caller: Caller, Path(id): Path<String>) -> JsonResult<User> {
-    describe(caller.accounts(), &AppUser::from_app_id(&id)?).await
+    let user = AppUser::from_app_id(&id)?;
+    describe(
+        caller.accounts(),
+        &user,
+        caller.accounts().app_user(&user).await?,
+    )
+    .await
 }
 
 /// Create or update an app user.
@@ -99,24 +108,21 @@ pub(super) async fn put_user(
         put().await?;
     }
     if let Some(suspended) = suspended {
-        let action = if suspended {
-            Action::Suspend
-        } else {
-            Action::Resume
-        };
-        let change = caller
+        (caller
             .accounts()
-            .suspend_app_user(&caller.auditor, &user, suspended);
-        caller
-            .auditor
-            .with_audit(action, user.id(), "", change)
-            .await?;
+            .suspend_user(&caller.auditor, &user, suspended))
+        .await?;
         // Until the suspension, the user could change the profile back.
         if suspended && changes_profile {
             put().await?;
         }
     }
-    describe(caller.accounts(), &user).await
+    describe(
+        caller.accounts(),
+        &user,
+        caller.accounts().known_user(&user).await?,
+    )
+    .await
 }
 
 /// Erase a user. The cluster finishes deleting their data on its own.
@@ -124,11 +130,7 @@ pub(super) async fn put_user(
     params(("id" = String, Path)), responses((status = 204, description = "Done.")))]
 pub(super) async fn erase_user(caller: Caller, Path(id): Path<String>) -> EmptyResult {
     let user = AppUser::from_app_id(&id)?;
-    let erase = caller.accounts().erase_app_user(&caller.auditor, &user);
-    caller
-        .auditor
-        .with_audit(Action::RemoveAccount, user.id(), "", erase)
-        .await?;
+    caller.accounts().erase_user(&caller.auditor, &user).await?;
     Ok(NoContent)
 }
 
@@ -190,13 +192,10 @@ pub(super) async fn sign_out_device(
     let user = AppUser::from_app_id(&id)?;
     let devices = caller.accounts().app_user(&user).await?.devices;
     if let Some(device) = devices.iter().find(|device| device.device == number) {
-        let sign_out = caller
+        (caller
             .accounts()
-            .sign_out_app_user(&caller.auditor, &user, Some(number));
-        caller
-            .auditor
-            .with_audit(Action::RemoveDevice, user.id(), &device.name, sign_out)
-            .await?;
+            .sign_out_user(&caller.auditor, &user, Some(device)))
+        .await?;
     }
     Ok(NoContent)
 }
@@ -206,13 +205,10 @@ pub(super) async fn sign_out_device(
     params(("id" = String, Path)), responses((status = 204, description = "Done.")))]
 pub(super) async fn sign_out_all_devices(caller: Caller, Path(id): Path<String>) -> EmptyResult {
     let user = AppUser::from_app_id(&id)?;
-    let sign_out = caller
+    (caller
         .accounts()
-        .sign_out_app_user(&caller.auditor, &user, None);
-    caller
-        .auditor
-        .with_audit(Action::RemoveAllDevices, user.id(), "", sign_out)
-        .await?;
+        .sign_out_user(&caller.auditor, &user, None))
+    .await?;
     Ok(NoContent)
 }
 
@@ -283,6 +279,7 @@ pub(super) async fn forbid_pair(
         .await?;
     // Report a mistyped id, which would otherwise leave the intended pair allowed.
     caller.accounts().app_user(&user).await?;
+    caller.accounts().known_user(&peer).await?;
     Ok(NoContent)
 }
 
@@ -296,7 +293,12 @@ pub(super) async fn delete_direct_message(
     Path((id, author, seq)): Path<(String, String, u64)>,
 ) -> EmptyResult {
     let user = AppUser::from_app_id(&id)?;
-    let author = app_id_mapping::parse(&author).map_err(invalid)?;
+    let author = AnyUser::from_address(&author)?;
+    if author.id().to_ref().is_phone_user() {
+        return Err(invalid(
+            "deleting a phone number's message requires the `safety` scope",
+        ));
+    }
     let accounts = caller.accounts();
     accounts
         .delete_direct_message(&caller.auditor, &user, &author, seq)
@@ -304,13 +306,18 @@ pub(super) async fn delete_direct_message(
     Ok(NoContent)
 }
 
-async fn describe(accounts: &Accounts, user: &AppUser) -> JsonResult<User> {
-    let (account, name) = tokio::try_join!(accounts.app_user(user), accounts.app_user_name(user))?;
+pub(super) async fn describe(
+    accounts: &Accounts,
+    user: &AnyUser,
+    account: AccountState,
+) -> JsonResult<User> {
+    let name = accounts.display_name(user).await?;
     let id = user.id().as_str();
     Ok(Json(User {
         address: address(id),
         roost_id: id.to_owned(),
         name,
         suspended: account.suspended,
+        is_erased: account.is_erased,
     }))
 }

@@ -35,7 +35,7 @@ fn handle_sends() {
     };
     let mut frames = runtime.block_on(async {
         let peers = MockPeers::new(|_, request| accept_all(request)).with_attachments();
-        let sessions = Sessions::new(router(&Arc::new(peers)));
+        let sessions = Sessions::new(router(&Arc::new(peers)), None);
         let mut frames = sessions.spawn(ReceiverStream::new(incoming), Connection::default());
         let hello = Hello {
             user: "alice".to_owned(),

@@ -451,7 +451,7 @@ impl Cluster {
             shutdown: shutdown.clone(),
         });
         let links = self.network.links(id, shutdown.clone());
-        let core = Core::build(Arc::clone(&context), links, self.plan.clone()).await;
+        let core = Core::build(Arc::clone(&context), links, self.plan.clone(), None).await;
         let core = core.expect("the store opens after a crash");
         context.health.set_joined();
         let heartbeat_task = send_heartbeats(Arc::clone(&core.replicas));

@@ -9,7 +9,7 @@ use roost_proto::accounts::Avatar;
 use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken};
 use roost_proto::v1::{Code, Error as Rejection};
 
-use super::{devices, lifecycle, profiles, token_revocation};
+use super::{devices, lifecycle, lockout, profiles, token_revocation};
 use crate::rows;
 use crate::shard::engine::context::Context;
 use crate::shard::engine::rejection::{Handled, done, reject, rejection, retry_later};
@@ -71,9 +71,7 @@ fn log_in(
     user_id: UserRef<'_>,
     token: &TokenDevice,
 ) -> Handled<(Outcome, Update)> {
-    if lifecycle::find(ctx, user_id)?.is_some_and(|user| user.suspended) {
-        return reject(Code::Suspended, "the account is suspended");
-    }
+    lockout::check_suspension(ctx, user_id)?;
     check_expiry(token.expires_ms, ctx.client_now())?;
     if token_revocation::is_revoked(ctx, user_id, token)? {
         let reason = "the user was signed out or erased; log in with a new token that has `iat`";

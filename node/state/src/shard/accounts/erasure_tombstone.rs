@@ -1,5 +1,5 @@
-//! The tombstone of an erased account: a hash of the user id, and the numbers that a later account
-//! with the same id must not reuse.
+//! The tombstone of an erased account: a hash of the user id, the numbers that a later account with
+//! the same id must not reuse, and what locks its user out.
 //!
 //! Other users' rows that refer to this user (dedup entries, producers, read marks) hold the same
 //! hash and are deleted when they expire. The user id itself remains only in messages and receipts

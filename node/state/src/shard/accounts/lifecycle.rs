@@ -45,6 +45,7 @@ pub(crate) fn find_or_create<'a, 't: 'a>(
     let mut user = User {
         incarnation: start.incarnation,
         next_device: start.next_device,
+        suspended: start.suspended,
         ..User::default()
     };
     (user.queue.next_seq, user.receipts.next_revision) = (1, start.next_revision);
@@ -107,6 +108,7 @@ fn erase(ctx: &Context<'_>, user: Account<'_>) -> Result<(), Error> {
         incarnation: user.incarnation,
         next_device: user.next_device,
         next_revision: user.receipts.next_revision,
+        suspended: user.suspended,
         ..FormerAccount::default()
     };
     let user_id = user.id;

@@ -8,6 +8,7 @@ pub(crate) mod devices;
 pub(crate) mod erasure_tombstone;
 pub(crate) mod former_devices;
 pub(crate) mod lifecycle;
+pub(crate) mod lockout;
 pub(crate) mod lookup_budget;
 pub(crate) mod memberships;
 pub(crate) mod ownership;

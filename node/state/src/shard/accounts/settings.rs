@@ -1,10 +1,10 @@
-//! Account settings: the registration lock, the device link code, blocked users and suspension.
+//! Account settings: the registration lock, the device link code and blocked users.
 //! They are stored in separate rows because the user's row is rewritten for nearly every message.
 
 use bytes::Bytes;
 use roost_base::ids::UserRef;
 use roost_proto::storage::{
-    AccountSettings, CreateLinkCode, SetBlocked, SetRegistrationLock, Suspend, User,
+    AccountSettings, CreateLinkCode, SetBlocked, SetRegistrationLock, User,
 };
 use roost_proto::v1::{BlockNotice, Code, Error as Rejection, LockNotice, notice};
 
@@ -208,23 +208,6 @@ pub(crate) fn set_blocked(ctx: &mut Context<'_>, set: &SetBlocked) -> Handled {
     notices::append(ctx, &mut user, notice::Notice::BlockChanged(notice))?;
     if set.blocked {
         push_eligibility::settle(ctx, &mut user, set.by_device, peer, u64::MAX);
-    }
-    Ok(done())
-}
-
-/// Suspends an account or lifts the suspension. Messages to a suspended account are still accepted.
-pub(crate) fn suspend(ctx: &mut Context<'_>, suspend: &Suspend) -> Handled {
-    let user_id = UserRef::new(&suspend.user);
-    let Some(mut user) = ctx.account(user_id)? else {
-        return reject(Code::NotFound, "no such account");
-    };
-    if user.suspended != suspend.suspended {
-        user.suspended = suspend.suspended;
-        if user.suspended {
-            for device in &user.devices {
-                ctx.close_sessions(user_id, device.device, Code::Suspended);
-            }
-        }
     }
     Ok(done())
 }

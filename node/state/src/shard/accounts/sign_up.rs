@@ -12,7 +12,7 @@ use roost_proto::storage::{
 use roost_proto::v1::{Code, Error as Rejection};
 
 use super::settings::{self, LockPurpose};
-use super::{devices, former_devices, lifecycle, ownership};
+use super::{devices, former_devices, lifecycle, lockout, ownership};
 use crate::rows;
 use crate::shard::engine::context::Context;
 use crate::shard::engine::rejection::{Handled, reject, rejection};
@@ -126,10 +126,8 @@ pub(crate) fn register(ctx: &mut Context<'_>, command: &Register) -> Handled {
         }
         return reject(Code::WrongPin, "the PIN is wrong");
     }
+    lockout::check_suspension(ctx, user_id)?;
     let mut existing = lifecycle::find(ctx, user_id)?;
-    if existing.as_ref().is_some_and(|user| user.suspended) {
-        return reject(Code::Suspended, "the account is suspended");
-    }
     let is_abandoned = existing
         .as_ref()
         .map(|user| settings::is_abandoned(ctx, user));

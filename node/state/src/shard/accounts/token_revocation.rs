@@ -4,8 +4,8 @@
 //! That covers every token that was issued earlier. Because the backend's clock may be ahead, it
 //! also covers every token that has been used, whatever its `iat`.
 
-use roost_base::ids::{UserHash, UserRef};
-use roost_proto::storage::{AccountSettings, RevokeTokens, RevokedTokens, TokenDevice};
+use roost_base::ids::UserRef;
+use roost_proto::storage::{AccountSettings, RevokedTokens, TokenDevice};
 use roost_proto::v1::Code;
 
 use crate::rows::{self, View as _};
@@ -71,24 +71,6 @@ pub(crate) fn is_revoked(
         token.issued_ms / 1000 < revoked.issued_before_ms / 1000
             || revoked.hashes.contains(&hash(ctx, &token.token_hash))
     }))
-}
-
-/// Reapplies a revocation after a restore, even if the backup does not have the account.
-pub(crate) fn replay(ctx: &mut Context<'_>, command: &RevokeTokens) -> Handled {
-    let (Ok(user_hash), Some(tokens)) = (command.user_hash[..].try_into(), &command.tokens) else {
-        return reject(Code::Invalid, "invalid token revocation");
-    };
-    let user_id = UserRef::new(&command.user);
-    if user_id.is_app_user() && ctx.owns(user_id) && ctx.user(user_id)?.is_some() {
-        let mut account = ctx.settings(user_id)?;
-        merge(&mut account.revoked_tokens, tokens);
-    } else {
-        let mut tombstone = ctx
-            .txn
-            .modify_or_default(rows::FormerAccount, UserHash(user_hash))?;
-        merge(&mut tombstone.revoked_tokens, tokens);
-    }
-    Ok(done())
 }
 
 /// Adds `new` to the revoked tokens.

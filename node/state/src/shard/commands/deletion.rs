@@ -15,6 +15,10 @@ use crate::shard::engine::rejection::{Handled, done, reject};
 use crate::shard::queue::eviction::{self, Capacity};
 use crate::shard::queue::{entries, redaction, refs};
 
+/// Number of a user's direct messages whose deletion by a moderator is remembered, so that a retry
+/// is ignored and their authors cannot edit them.
+const MODERATED_MAX: usize = 256;
+
 /// Deletes a message for both users. The shard cannot tell whether a delivered message was written
 /// by `from`; if it was not, nothing changes on any device.
 pub(crate) fn delete_message(
@@ -23,10 +27,8 @@ pub(crate) fn delete_message(
 ) -> Handled {
     let from = UserRef::new(from);
     let to = UserRef::new(to);
-    let is_in_app = from.is_app_user() || from.is_service();
-    if !is_in_app || !to.is_app_user() {
-        let reason = "only a message from an app user or service account can be deleted";
-        return reject(Code::Invalid, reason);
+    if !from.is_valid() || from.is_group() {
+        return reject(Code::Invalid, "the author must be a user");
     }
     let (user, author) = (ctx.account(to)?, ctx.user_hash(from));
     let Some(mut user) =
@@ -35,10 +37,8 @@ pub(crate) fn delete_message(
         return reject(Code::NotFound, "no such message");
     };
     let mut account = ctx.settings(to)?;
-    let hash = ctx
-        .secret
-        .hash_u64("deletion", &[from.as_str().as_bytes(), &seq.to_be_bytes()]);
-    if account.last_deletion_hash == hash {
+    let hash = redaction::moderated_hash(ctx, from, *seq);
+    if account.moderated_hashes.contains(&hash) {
         return Ok(done());
     }
     let mut envelope = Envelope {
@@ -68,8 +68,9 @@ pub(crate) fn delete_message(
         let reason = "too many deletions are waiting for this user";
         return reject(Code::QueueFull, reason);
     };
-    redaction::redact(ctx, &mut user, &envelope)?;
+    // The index of edits is keyed by the incarnation in this ref.
     envelope.message_ref = Some(refs::assign(ctx, &mut user, author));
+    redaction::redact(ctx, &mut user, &envelope)?;
     // The author did not send it, so they must not learn when it is delivered.
     let entry = Entry {
         is_withheld: true,
@@ -79,11 +80,13 @@ pub(crate) fn delete_message(
     if from != to {
         let copy = Envelope {
             to: to.to_owned(),
-
             ..envelope
         };
         outbox::enqueue_copy(ctx, copy, notices::TTL_MS)?;
     }
-    account.last_deletion_hash = hash;
+    if account.moderated_hashes.len() == MODERATED_MAX {
+        account.moderated_hashes.remove(0);
+    }
+    account.moderated_hashes.push(hash);
     Ok(done())
 }

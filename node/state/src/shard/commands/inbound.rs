@@ -9,7 +9,7 @@ use roost_proto::v1::{Receipt, notice};
 
 use crate::rows;
 use crate::shard::accounts::{contacts, ownership, peers};
-use crate::shard::delivery::{notices, sent_copies, service_events};
+use crate::shard::delivery::{notices, sent_copies, service_events, withdrawal};
 use crate::shard::engine::context::{Account, Context};
 use crate::shard::engine::rejection::Handled;
 use crate::shard::engine::results::Disposition;
@@ -61,6 +61,7 @@ fn handle(ctx: &mut Context<'_>, item: &OutboxItem) -> Result<Disposition, Error
     match &item.content {
         Some(Content::GroupMessage(message)) => member_delivery::deliver(ctx, message),
         Some(Content::RecoveredShard(shard)) => reconcile::start_for_shard(ctx, *shard),
+        Some(Content::WithdrawnSender(sender)) => withdrawal::start(ctx, sender),
         Some(_) if !to.is_valid() => Ok(Disposition::Dropped),
         Some(Content::GroupReceipt(receipt)) => group_receipts::handle_receipt(ctx, to, receipt),
         Some(Content::GroupResponse(response)) => management::handle_response(ctx, to, response),

@@ -9,7 +9,7 @@ use roost_proto::v1::Code;
 
 use crate::rows::{self, View as _};
 use crate::shard::accounts::{devices, sign_up};
-use crate::shard::delivery::{media, push_jobs, webhooks};
+use crate::shard::delivery::{media, push_jobs, webhooks, withdrawal};
 use crate::shard::engine::context::Context;
 use crate::shard::engine::rejection::{Handled, done, partly_done, reject};
 use crate::shard::engine::timers::{self, expires_ms, is_external};
@@ -64,6 +64,7 @@ fn run_one(ctx: &mut Context<'_>, id: JobId, job: &Job) -> Result<(), Error> {
         Some(job::Job::CallWebhook(service)) => {
             webhooks::resume(ctx, UserRef::new(service), id, None)
         }
+        Some(job::Job::Withdraw(scan)) => withdrawal::run(ctx, scan),
         Some(job::Job::Reconcile(scan)) => reconcile::run(ctx, id, scan),
         Some(job::Job::SendPin(_) | job::Job::ForgetUpload(_)) | None => Ok(()),
     }

@@ -247,11 +247,12 @@ impl Sending<'_> {
         item: &SendItem,
         evicted_ms: u64,
     ) -> Handled<DedupEntry> {
-        if item.rejection() != Code::Unspecified {
-            return reject(item.rejection(), "the message exceeds the server's limits");
-        }
+        // This comes first, because such a message may have been accepted.
         if item.sent_at_ms < oldest_accepted_ms(ctx) || item.sent_at_ms <= evicted_ms {
             return Err(id_too_old().into());
+        }
+        if let Some(rejection) = item.rejection.as_deref() {
+            return Err(rejection.clone().into());
         }
         // A group checks its own rules.
         if !self.to.is_group() {
@@ -413,6 +414,9 @@ fn enqueue(
 ) -> Handled<DedupEntry> {
     let (sender, ttl_ms) = (pair.1, item.ttl_ms);
     let from = UserRef::new(&envelope.from);
+    if redaction::is_edit_of_moderated(ctx, user.id, &envelope)? {
+        return reject(Code::Forbidden, "a moderator has deleted this message");
+    }
     let is_blocked = !envelope.is_moderation && consent::has_blocked(ctx, user, from)?;
     if is_blocked || redaction::is_edit_for_former_owner(ctx, user, &envelope)? {
         if !withheld::has_capacity(user) {

@@ -11,8 +11,8 @@ use roost_proto::v1::Code;
 use super::{acknowledgments, deletion, inbound, jobs, send};
 use crate::rows::{Leap, Txn};
 use crate::shard::accounts::{
-    app_users, chat_states, contacts, devices, lifecycle, lookup_budget, peers, profiles, pubsub,
-    service_accounts, settings, sign_up, sms_budget, token_revocation,
+    app_users, chat_states, contacts, devices, lifecycle, lockout, lookup_budget, peers, profiles,
+    pubsub, service_accounts, settings, sign_up, sms_budget,
 };
 use crate::shard::delivery::{media, push_jobs, service_events};
 use crate::shard::engine::context::Context;
@@ -155,7 +155,8 @@ fn dispatch(ctx: &mut Context<'_>, command: &Command) -> Handled {
         Kind::TouchDevice(touch) => devices::touch(ctx, touch),
         Kind::SetBlocked(set) => settings::set_blocked(ctx, set),
         Kind::SetRegistrationLock(set) => settings::set_lock(ctx, set),
-        Kind::Suspend(suspend) => settings::suspend(ctx, suspend),
+        Kind::Suspend(suspend) => lockout::suspend(ctx, suspend),
+        Kind::WithdrawMessages(withdraw) => lockout::withdraw_messages(ctx, withdraw),
         Kind::RunJob(run) => jobs::run(ctx, run),
         Kind::FinishJob(finish) => jobs::finish(ctx, finish),
         Kind::MergeChatStates(merge) => chat_states::merge(ctx, merge),
@@ -174,7 +175,7 @@ fn dispatch(ctx: &mut Context<'_>, command: &Command) -> Handled {
         Kind::SubmitReport(submit) => service_events::submit_report(ctx, submit),
         Kind::RemoveAllDevices(remove) => devices::remove_all(ctx, UserRef::new(&remove.user)),
         Kind::DeleteMessage(delete) => deletion::delete_message(ctx, delete),
-        Kind::RevokeTokens(revoke) => token_revocation::replay(ctx, revoke),
+        Kind::ReplayLockout(replay) => lockout::replay(ctx, replay),
         Kind::CheckConsistency(_) => {
             ctx.effects.checks_consistency = true;
             Ok(done())

@@ -30,15 +30,16 @@ pub(crate) const UPLOAD_MAX_MS: u64 = DAY_MS;
 /// group. Beyond this limit, the file is kept until it expires.
 const RELEASED_MAX: usize = 8_192;
 
-/// Maximum number of messages that a file's row lists. Beyond this limit, deleting the messages no
-/// longer deletes the file.
+/// Maximum number of messages that a file's row lists. Beyond this limit, only a moderator's
+/// deletion of one of them deletes the file.
 const MESSAGES_MAX: usize = 64;
 
 /// Maximum number of files that one expiry job scans.
 const PASS_FILES_MAX: usize = 1_024;
 
-/// Maximum number of files that are considered for eviction: as many as the default quota holds.
-const EVICT_SCAN_FILES_MAX: usize = 16_384;
+/// Maximum number of a user's files that an eviction or a moderator's deletion reads: as many as
+/// the default quota holds.
+const SCAN_FILES_MAX: usize = 16_384;
 
 /// File expiry times are rounded up to a granularity of one second, plus one second per MiB of the
 /// user's files, up to ten minutes. This avoids rescanning a large set of files each time one of
@@ -205,12 +206,12 @@ pub(crate) fn record_sent(
     let Some(mut media) = ctx.txn.modify(rows::Media, (user, &id))? else {
         return Ok(());
     };
-    // A message to anyone but the reader has no say over the file, and an edit is part of the
-    // message that it edits.
-    if media.reader != envelope.to || envelope.relates_to.as_ref().is_some_and(|it| it.redacts()) {
+    // A message to anyone but the reader has no say over the file. The reader may be named later.
+    if media.reader == envelope.to {
+        media.reader_incarnation = envelope.message_ref.unwrap_or_default().incarnation;
+    } else if !media.reader.is_empty() {
         return Ok(());
     }
-    media.reader_incarnation = envelope.message_ref.unwrap_or_default().incarnation;
     if media.messages.len() < MESSAGES_MAX {
         let conversation = message_index::own_scope(ctx.secret, envelope);
         let seq = envelope.message_ref.unwrap_or_default().seq;
@@ -227,8 +228,8 @@ pub(crate) fn record_sent(
     Ok(())
 }
 
-/// If `envelope` deletes one of the user's messages, deletes that message's file, unless another
-/// message refers to it.
+/// If `envelope` deletes one of the user's messages, deletes that message's file. Another message
+/// that refers to the file keeps it, unless the deletion is a moderator's.
 pub(crate) fn delete_for_message(
     ctx: &Context<'_>,
     user: UserRef<'_>,
@@ -243,19 +244,47 @@ pub(crate) fn delete_for_message(
     };
     let scope = message_index::target_scope(ctx.secret, envelope);
     let seq = target.message_ref.unwrap_or_default().seq;
-    let Some(SentFile { id }) = ctx.txn.get(rows::SentFile, (user, scope, seq))? else {
-        return Ok(());
+    let may_be_author = target.author.is_empty() || user == target.author;
+    let ids = match ctx.txn.get(rows::SentFile, (user, scope, seq))? {
+        Some(SentFile { id }) => vec![id],
+        None if envelope.is_moderation && may_be_author => {
+            find_unindexed(ctx, user, envelope, (scope, seq))?
+        }
+        None => return Ok(()),
     };
     ctx.txn.delete(rows::SentFile, (user, scope, seq));
-    if let Some(mut media) = ctx.txn.modify(rows::Media, (user, &id))? {
+    for id in ids {
+        let Some(mut media) = ctx.txn.modify(rows::Media, (user, &id))? else {
+            continue;
+        };
         media
             .messages
             .retain(|it| it.seq != seq || it.conversation_hash != scope.0[..]);
-        if media.messages.is_empty() && !media.has_unlisted_messages {
+        if envelope.is_moderation || media.messages.is_empty() && !media.has_unlisted_messages {
             delete(ctx, user, &mut *ctx.settings(user)?, media);
         }
     }
     Ok(())
+}
+
+/// Returns the files that a message without a `SentFile` row may have. Its author can cause that by
+/// registering again, or by sending the file more than [`MESSAGES_MAX`] times.
+fn find_unindexed(
+    ctx: &Context<'_>,
+    user: UserRef<'_>,
+    deletion: &Envelope,
+    (scope, seq): (UserHash, u64),
+) -> Result<Vec<String>, Error> {
+    let mut ids = Vec::new();
+    for row in ctx.txn.scan(rows::Media, user).take(SCAN_FILES_MAX) {
+        let ((_, id), media) = row?;
+        let is_listed = |it: &FileMessage| it.conversation_hash == scope.0[..] && it.seq == seq;
+        let may_be_for_chat = ["", &deletion.group, &deletion.to].contains(&&media.reader[..]);
+        if media.messages.iter().any(is_listed) || media.has_unlisted_messages && may_be_for_chat {
+            ids.push(id);
+        }
+    }
+    Ok(ids)
 }
 
 /// Deletes the oldest files that are kept only as history, if that makes room for `new_bytes`.
@@ -276,7 +305,7 @@ fn evict_history(
     }
     let mut files = Vec::new();
     let mut evictable_bytes = 0;
-    for row in ctx.txn.scan(rows::Media, user).take(EVICT_SCAN_FILES_MAX) {
+    for row in ctx.txn.scan(rows::Media, user).take(SCAN_FILES_MAX) {
         let ((_, id), media) = row?;
         if media.is_history {
             evictable_bytes += charged_bytes(&media);

@@ -9,3 +9,4 @@ pub(crate) mod push_jobs;
 pub(crate) mod sent_copies;
 pub(crate) mod service_events;
 pub(crate) mod webhooks;
+pub(crate) mod withdrawal;

@@ -171,6 +171,26 @@ pub(crate) fn settle(
     apply_change(ctx, user, chat, Change::Settled(seq), cause);
 }
 
+/// Ends the alert for the entry `seq`, whose message has been withdrawn.
+pub(crate) fn on_withdrawal(
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
+    seq: u64,
+    message: &Envelope,
+) {
+    let change = match message.group.is_empty() {
+        // All of a direct chat's entries are withdrawn, also those whose alerts were merged.
+        true => Change::Settled(seq),
+        false => Change::Deleted(message.message_ref.unwrap_or_default().seq),
+    };
+    let cause = Cause {
+        seq,
+        by_device: 0,
+        is_stranger: false,
+    };
+    apply_change(ctx, user, chat_of(message), change, cause);
+}
+
 /// Reports the device at `index` to the leader if it needs a push while it is offline.
 pub(crate) fn report_candidate(ctx: &mut Context<'_>, user: &Account<'_>, index: usize) {
     let device = &user.devices[index];

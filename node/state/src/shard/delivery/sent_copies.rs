@@ -31,12 +31,15 @@ pub(crate) fn accept(
     // Device numbers are never reused, so a recreated account does not receive copies of the old
     // account's messages.
     let is_own = |it: &&Envelope| it.is_moderation || user.device_index(it.device).is_some();
+    if let Some(envelope) = &copy.envelope {
+        // Removing the device must not put its message's file out of a moderator's reach.
+        media::record_sent(ctx, user.id, envelope)?;
+    }
     let Some(envelope) = copy.envelope.as_ref().filter(is_own) else {
         return Ok(Disposition::Dropped);
     };
     // Apply the redaction even if the copy has expired or does not fit.
     inbox::redact(ctx, user, envelope)?;
-    media::record_sent(ctx, user.id, envelope)?;
     let ttl_ms = copy.expires_ms.saturating_sub(ctx.now());
     if ttl_ms > 0 && is_needed(ctx, user, envelope) {
         append(ctx, user, envelope.clone(), ttl_ms)?;

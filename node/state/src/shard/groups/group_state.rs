@@ -86,7 +86,7 @@ pub(crate) fn is_author((number, member): (u64, &MemberRow), receipts: &GroupRec
     number == receipts.sender && receipts.accepted_ms >= member.owner_since_ms
 }
 
-/// Whether the app's backend has authority over a group.
+/// Whether the app's backend has authority over a group. It can delete reported messages in any.
 pub(crate) fn is_in_reach(group: UserRef<'_>, row: &GroupRow) -> bool {
     group.is_app_group() || row.is_by_app_user
 }
@@ -141,9 +141,9 @@ impl<'a> Group<'a> {
     }
 
     /// Whether the group needs its rows. Without members, an app group keeps its settings and bans,
-    /// and so does a group that a moderator may still need.
+    /// and so does any group whose former members may still need a moderator's deletion.
     pub(crate) fn is_needed(&self) -> bool {
-        !self.is_closed() || self.row.former_member_count > 0 && is_in_reach(self.id, &self.row)
+        !self.is_closed() || self.row.former_member_count > 0
     }
 
     /// Whether nobody can ever post to the group again.

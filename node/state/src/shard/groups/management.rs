@@ -12,7 +12,7 @@ use roost_proto::storage::change_group::Action;
 use roost_proto::storage::moderation::Action as ModerationAction;
 use roost_proto::storage::{
     AccessList, ChangeGroup, GroupEdit, GroupResponse, JoinState, MemberRow, Membership,
-    Moderation, Recipient,
+    Moderation, Recipient, ReportedMessage,
 };
 use roost_proto::v1::{Code, Cursor, GroupNotice};
 
@@ -74,8 +74,12 @@ pub(crate) fn change(ctx: &mut Context<'_>, change: &ChangeGroup) -> Handled {
         draft.row.incarnation = erasure_tombstone::successor(ctx, user_id)?.incarnation;
         (draft.row.next_seq, draft.row.next_member) = (1, ctx.applied.skipped_seq_count + 1);
     }
-    let is_by_service = matches!(action, Action::EditAsService(_) | Action::Moderate(_));
-    if is_by_service && !group_state::is_in_reach(user_id, &group.row) {
+    let needs_reach = match action {
+        Action::Moderate(it) => !matches!(it.action, Some(ModerationAction::DeleteReported(_))),
+        Action::EditAsService(_) => true,
+        Action::Create(_) | Action::Edit(_) | Action::Invite(_) | Action::Join(_) => false,
+    };
+    if needs_reach && !group_state::is_in_reach(user_id, &group.row) {
         return reject(Code::NotFound, NO_SUCH_GROUP);
     }
     let is_administration = match action {
@@ -177,7 +181,10 @@ fn moderate(
     let remove = match action {
         None => return reject(Code::Invalid, "invalid group change"),
         Some(ModerationAction::DeleteMessage(seq)) => {
-            return moderation::delete_message(ctx, group, service, *seq);
+            return moderation::delete_message(ctx, group, service, *seq, None);
+        }
+        Some(ModerationAction::DeleteReported(ReportedMessage { author, seq })) => {
+            return moderation::delete_message(ctx, group, service, *seq, Some(author));
         }
         Some(ModerationAction::Restrict(restriction)) => {
             let list = restriction.list();

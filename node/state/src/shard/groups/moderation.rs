@@ -3,6 +3,7 @@
 //!
 //! A backend moderates app groups, and the groups that app users have created. Users who signed up
 //! by phone number can be members of the latter, and it cannot remove them or their messages.
+//! Only the deletion of a reported message applies to every group and author.
 //!
 //! Bans and mutes are stored apart from the members, so they outlast a membership and even the
 //! user's account.
@@ -117,11 +118,13 @@ pub(crate) fn restrict(
 
 /// Sends the deletion of a message to all members and those who have left since, in the name of
 /// `service`. Deleting an edit deletes the edited message, which is where devices show its text.
+/// Without a `reported_author`, the messages of users who signed up by phone number are protected.
 pub(crate) fn delete_message(
     ctx: &mut Context<'_>,
     mut group: Group<'_>,
     service: UserRef<'_>,
     seq: u64,
+    reported_author: Option<&str>,
 ) -> Handled {
     let row = ctx
         .txn
@@ -137,7 +140,7 @@ pub(crate) fn delete_message(
     let may_be_by_phone_user = receipts
         .as_ref()
         .map_or(group.row.has_had_phone_users, |it| it.is_by_phone_user);
-    if may_be_by_phone_user && seq < group.row.next_seq {
+    if reported_author.is_none() && may_be_by_phone_user && seq < group.row.next_seq {
         let reason = "the author may be a user who signed up by phone number";
         return reject(Code::Forbidden, reason);
     }
@@ -145,17 +148,24 @@ pub(crate) fn delete_message(
         incarnation: group.row.incarnation,
         seq,
     };
-    let author = match &receipts {
+    let author = (receipts.as_ref()).and_then(|it| group.members.get(&it.sender));
+    if author
+        .zip(reported_author)
+        .is_some_and(|(member, user)| member.user != user)
+    {
+        return reject(Code::NotFound, "another user has sent this message");
+    }
+    match &receipts {
         Some(it) if it.is_deleted && ctx.now() < it.deleted_ms + RETRY_WINDOW_MS => {
             return Ok(done());
         }
-        Some(receipts) => group.members.get(&receipts.sender),
+        Some(_) => {}
         None if seq != 0 && seq == group.row.last_untracked_deletion_seq => return Ok(done()),
         // The group no longer tracks the message, but devices may still show it.
-        None if (1..=group.row.pruned_seq).contains(&seq) => None,
-        None if seq < group.row.next_seq && group.has_lost(message_ref) => None,
+        None if (1..=group.row.pruned_seq).contains(&seq) => {}
+        None if seq < group.row.next_seq && group.has_lost(message_ref) => {}
         None => return reject(Code::NotFound, "no such message"),
-    };
+    }
     let target = Reference {
         relation: Relation::Deletion.into(),
         author: author.map(|member| member.user.clone()).unwrap_or_default(),

@@ -183,6 +183,31 @@ pub(crate) fn redact_body(
     subtract_usage(ctx, user, seq, holder(&entry), (0, bytes))
 }
 
+/// Turns an entry into a placeholder that no client shows, and makes it expire. Its time to live
+/// becomes so short that devices do not report it as missed.
+pub(crate) fn withdraw(
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
+    seq: u64,
+) -> Result<(), Error> {
+    redact_body(ctx, user, seq, redact_all)?;
+    if let Some(mut entry) = ctx.txn.modify(rows::Entry, (user.id, seq))? {
+        entry.expires_ms = entry.accepted_ms;
+        entry.envelope.get_or_insert_default().is_hidden = true;
+        // A pass that is under way may already have passed the entry.
+        user.cleanup.expiry_scan_seq = 0;
+        cleanup_schedule::schedule_expiry(ctx, user, ctx.now());
+    }
+    Ok(())
+}
+
+/// Removes all of a message's content.
+pub(crate) fn redact_all(message: &mut Envelope) {
+    message.body = Bytes::new();
+    message.file_id.clear();
+    message.is_redacted = true;
+}
+
 /// Deletes entries.
 pub(crate) fn remove(
     ctx: &mut Context<'_>,

@@ -1,7 +1,6 @@
 //! Redacts messages that were edited or deleted before all devices received them. The edit or
 //! deletion itself follows as a separate message.
 
-use bytes::Bytes;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use roost_base::ids::UserRef;
 use roost_proto::storage::SendItem;
@@ -70,15 +69,47 @@ pub(crate) fn redact(
         seqs.extend(find_direct(ctx, user, &envelope.from, message_ref.seq)?);
     }
     for seq in seqs {
+        let mut is_streamed = false;
         if seq > user.queue.trimmable_seq {
             entries::redact_body(ctx, user, seq, |target| {
                 if is_superseded(target, envelope, message_ref.seq) {
                     remove_content(target, relates_to.relation());
+                    is_streamed = is_streamed_edit(target);
                 }
             })?;
         }
+        if is_streamed {
+            let entry = entries::load_headers(ctx, user.id, seq, seq, 1)?;
+            entries::remove(ctx, user, &entry)?;
+        }
     }
     Ok(())
+}
+
+/// Whether a message is a bot's edit. A bot streams its answer as a series of edits, so a superseded
+/// one does not even leave a placeholder, or a long answer would fill an offline user's queue.
+fn is_streamed_edit(message: &Envelope) -> bool {
+    message_index::edited_ref(message).is_some() && UserRef::new(&message.from).is_service()
+}
+
+/// Returns the value that stands for a direct message in `AccountSettings.moderated_hashes`.
+pub(crate) fn moderated_hash(ctx: &Context<'_>, author: UserRef<'_>, ref_seq: u64) -> u64 {
+    let parts = [author.as_str().as_bytes(), &ref_seq.to_be_bytes()];
+    ctx.secret.hash_u64("deletion", &parts)
+}
+
+/// Whether `message` edits a direct message that a moderator has deleted. A client without a
+/// record of the deletion would show its text.
+pub(crate) fn is_edit_of_moderated(
+    ctx: &Context<'_>,
+    user_id: UserRef<'_>,
+    message: &Envelope,
+) -> Result<bool, Error> {
+    let Some(target) = message_index::edited_ref(message) else {
+        return Ok(false);
+    };
+    let hash = moderated_hash(ctx, UserRef::new(&message.from), target.seq);
+    Ok(ctx.settings(user_id)?.moderated_hashes.contains(&hash))
 }
 
 /// Finds the entry of a direct message among those that were accepted at the time of its ref.
@@ -124,9 +155,7 @@ fn is_superseded(target: &Envelope, revision: &Envelope, message_seq: u64) -> bo
 fn remove_content(message: &mut Envelope, relation: Relation) {
     let is_earlier_edit = message.relates_to.as_ref().is_some_and(|it| it.redacts());
     if relation == Relation::Deletion || message.file_id.is_empty() || is_earlier_edit {
-        message.body = Bytes::new();
-        message.file_id.clear();
-        message.is_redacted = true;
+        entries::redact_all(message);
     } else if let Some(file) = file_without_caption(message) {
         (message.kind, message.body) = (Kind::File.into(), file.into());
     }

@@ -55,12 +55,15 @@ pub fn account(
     user: UserRef<'_>,
 ) -> Result<AccountState, Error> {
     let user = UserId::parse(user.as_str())?;
-    let row = reader.user(user.to_ref())?;
+    let mut row = reader.user(user.to_ref())?;
     let account = reader.account(user.to_ref())?;
-    let Some(row) = row.filter(|row| !row.removed) else {
-        let tombstone =
-            reader.get_or_default(rows::FormerAccount, secret.user_hash(user.as_str()))?;
+    let Some(row) = row.take_if(|row| !row.removed) else {
+        let tombstone = reader.get(rows::FormerAccount, secret.user_hash(user.as_str()))?;
+        let is_erased = row.is_some() || tombstone.is_some() && !user.to_ref().is_group();
+        let tombstone = tombstone.unwrap_or_default();
         return Ok(AccountState {
+            is_erased,
+            suspended: row.map_or(tombstone.suspended, |row| row.suspended),
             revoked_tokens: account.revoked_tokens.or(tombstone.revoked_tokens),
             ..AccountState::default()
         });
@@ -68,6 +71,7 @@ pub fn account(
     Ok(AccountState {
         revoked_tokens: account.revoked_tokens,
         exists: true,
+        is_erased: false,
         incarnation: row.incarnation,
         service: account.service,
         history_first_device: row.owner.first_device,

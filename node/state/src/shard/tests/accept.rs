@@ -177,7 +177,7 @@ fn duplicate_id_consumes_position_of_new_producer() {
 fn session_rejection_consumes_position_and_is_recorded() {
     let mut shard = Shard::new();
     let too_large = SendItem {
-        rejection: Code::TooLarge.into(),
+        rejection: session_rejection(Code::TooLarge),
         ..item(1)
     };
     assert_eq!(
@@ -471,7 +471,7 @@ fn restricted_user_can_message_only_known_recipients() {
     // Regression: any final response used to mark its recipient as known, without charging for a
     // lookup.
     let mut too_large = item(1);
-    too_large.set_rejection(Code::TooLarge);
+    too_large.rejection = session_rejection(Code::TooLarge);
     assert_eq!(
         shard.send_one("alice", "carol", too_large),
         Err(Code::TooLarge)

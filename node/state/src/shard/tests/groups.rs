@@ -347,9 +347,11 @@ fn roles_restrict_changes_but_anyone_may_leave() {
     assert_eq!(members(&shard), [member("bob", GroupRole::Owner)]);
     assert_eq!(shard.execute(change("bob", &[], &["bob"])), Ok(false));
     shard.drain_outbox();
-    assert_eq!(shard.group(GROUP), None);
     assert_eq!(members(&shard), []);
     assert_eq!(shard.send_one("bob", GROUP, item(1)), Err(Code::NotFound));
+    shard.advance_days(31);
+    shard.run_jobs();
+    assert_eq!(shard.group(GROUP), None);
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod groups;
 mod history;
 mod layers;
 mod media;
+mod moderation;
 mod non_interference;
 mod notifications;
 mod properties;

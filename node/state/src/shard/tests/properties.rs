@@ -568,11 +568,8 @@ impl Fixture {
                 body: Bytes::from(vec![7; spec.body_len]),
                 sent_at_ms: self.shard.now_ms.saturating_add_signed(-age_ms),
                 ttl_ms: spec.ttl_steps * STEP_MS,
-                rejection: match spec.body_len {
-                    // The session sets this rejection, because it validates body sizes.
-                    0 => Code::TooLarge.into(),
-                    _ => Code::Unspecified.into(),
-                },
+                // The session sets this rejection, because it validates body sizes.
+                rejection: session_rejection(Code::TooLarge).filter(|_| spec.body_len == 0),
                 ..SendItem::default()
             };
             let limits = self.shard.limits;

@@ -296,9 +296,6 @@ impl Model {
         to: &str,
         item: &SendItem,
     ) -> Result<EntryRef, Code> {
-        if item.rejection() != Code::Unspecified {
-            return Err(item.rejection());
-        }
         let now_ms = self.now_ms;
         let retained_from_ms = self.first_day * DAY_MS + CLOCK_SKEW_MAX_MS;
         let evicted_ms = self.usage[&(from.to_owned(), device)].evicted_ms;
@@ -306,6 +303,9 @@ impl Model {
             || item.sent_at_ms <= evicted_ms
         {
             return Err(Code::IdTooOld);
+        }
+        if let Some(rejection) = &item.rejection {
+            return Err(rejection.code());
         }
         let bytes = (item.body.len() + item.id.len() + from.len()) as u64;
         self.user(to).ok_or(Code::NotFound)?;

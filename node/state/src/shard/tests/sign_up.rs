@@ -19,7 +19,7 @@ use crate::time::first_ref;
 pub(super) const PHONE: &str = "+4915112345678";
 const MINUTE_MS: u64 = 60_000;
 
-fn pin_request(number: u8, network: u64) -> Command {
+pub(super) fn pin_request(number: u8, network: u64) -> Command {
     Command::RequestPin(RequestPin {
         call_id: 1,
         user: PHONE.into(),
