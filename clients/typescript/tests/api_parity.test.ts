@@ -30,7 +30,7 @@ const NATIVE_ONLY = {
     'Roost.search(query, limit, chat)',
   ],
   'the options depend on the platform': ['Options'],
-  'bindings keep simple enums free of data': ['Message.rejectionCode'],
+  'bindings keep simple enums free of data': ['Message.rejectionCode', 'Message.rejectionReason'],
   'a message is also the stored row': ['Message.versions', 'Version'],
   'a browser does not reveal the cause': ['ConnectionState.offline.reason'],
   'a panic needs a variant': ['Error.internal'],
@@ -53,6 +53,7 @@ const TYPESCRIPT_ONLY = {
   'a bot returns its reply as a value': ['Draft'],
   'unions carry their data': [
     'DeliveryStatus.rejected.code',
+    'DeliveryStatus.rejected.reason',
     'Content.text.text',
     'Content.file.text',
     'Content.file.file',

@@ -29,6 +29,7 @@ const parseStatus = (arg = '') => Status[arg as keyof typeof Status]
 const parseError = (arg = '') => ({
   code: Code[arg as keyof typeof Code],
   retryable: Code[arg as keyof typeof Code] >= Code.OVERLOADED,
+  message: 'why',
 })
 const parseSeqs = (args: string[]) => args.filter((arg) => /^\d+$/.test(arg)).map(BigInt)
 const parseRanges = (args: string[], name: string, base = 0n) =>

@@ -88,7 +88,7 @@ export async function checkChat(
   if (verb === 'failures') {
     const failures = await roost.getFailures()
     return assert.deepEqual(
-      failures.map(({ action, code }) => `${action}:${Code[code]}`),
+      failures.map(({ action, code, reason }) => `${action}:${reason ?? Code[code]}`),
       args,
     )
   }
@@ -123,7 +123,7 @@ function describe({ author, content, isEdited, reply, reactions, status }: Messa
     ...Object.entries(reactions)
       .map((pair) => pair.join('='))
       .sort(),
-    status?.type === 'rejected' ? Code[status.code] : status?.type.toUpperCase(),
+    status?.type === 'rejected' ? (status.reason ?? Code[status.code]) : status?.type.toUpperCase(),
   ]
   return parts.filter(Boolean).join(',')
 }

@@ -35,12 +35,12 @@ export function Alerts(): ReactNode {
 
 /** An action that the server rejected after it had been queued. */
 function FailureAlert({ failure }: { failure: Failure }): ReactNode {
-  const { id, chat, action, localId, code } = failure
+  const { id, chat, action, localId, code, reason } = failure
   const roost = useRoost()
   const title = `\u2068${useDisplayName(chat)}\u2069: ${strings.failures[action]}`
   return (
     <Alert title={title} onDismiss={() => roost.dismissFailure(id)}>
-      <span>{errorCodeMessage(code, chat)}</span>
+      <span>{reason ?? errorCodeMessage(code, chat)}</span>
       {localId !== undefined && (
         <button
           type="button"

@@ -307,7 +307,7 @@ function DeliveryError({
     content.type === 'file' && !content.file.id ? uploadErrorMessage : errorCodeMessage
   const reason =
     status.type === 'rejected'
-      ? strings.notSent(describeCode(status.code, message.chat))
+      ? strings.notSent(status.reason ?? describeCode(status.code, message.chat))
       : status.type === 'unknown'
         ? strings.statusUnknown
         : strings.expired(name)

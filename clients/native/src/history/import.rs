@@ -283,6 +283,7 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
         content,
         status: is_own.then_some(status),
         rejection_code: None,
+        rejection_reason: None,
         is_status_unknown: archived.is_status_unknown,
         not_delivered_to: archived.not_delivered_to,
         is_edited: archived.is_edited,

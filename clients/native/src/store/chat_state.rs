@@ -90,7 +90,7 @@ impl Transaction<'_> {
     ) -> Result<()> {
         states.iter().try_for_each(|state| {
             if let Some(code) = rejection {
-                self.record_failure(&state.chat, FailedAction::ChatSettings, None, code)?;
+                self.record_failure(&state.chat, FailedAction::ChatSettings, None, code, None)?;
             }
             self.update_chat(&state.chat, |chat| {
                 chat.needs_sync &= chat.named_state() != *state;

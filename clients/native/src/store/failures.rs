@@ -21,6 +21,7 @@ impl Transaction<'_> {
         action: FailedAction,
         local_id: Option<i64>,
         code: Code,
+        reason: Option<String>,
     ) -> Result<()> {
         const OLDEST: &str = "SELECT id FROM failures ORDER BY id DESC LIMIT 1 OFFSET ?";
         let mut failure = Failure {
@@ -29,6 +30,7 @@ impl Transaction<'_> {
             action,
             local_id,
             code: code.as_str_name().to_owned(),
+            reason,
         };
         let data = serde_json::to_string(&failure)?;
         self.execute("INSERT INTO failures (data) VALUES (?)", [data])?;

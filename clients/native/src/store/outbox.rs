@@ -368,13 +368,11 @@ impl Transaction<'_> {
             .map(Cursor::from)
             .filter(|_| response.status() != Status::Rejected)
         else {
-            return self.reject(
-                row,
-                response
-                    .error
-                    .as_ref()
-                    .map_or(Code::Internal, v1::Error::code),
-            );
+            let error = response.error.as_ref();
+            let code = error.map_or(Code::Internal, v1::Error::code);
+            // The other codes have a text for developers.
+            let reason = error.filter(|_| code == Code::PolicyViolation);
+            return self.reject_with_reason(row, code, reason.map(|it| it.message.clone()));
         };
         self.settle_revision(&row, Some(message_ref.seq))?;
         self.delete_outbox_row(&row.chat, local_id)?;
@@ -428,7 +426,11 @@ impl Transaction<'_> {
 
     /// Removes a row that can never be accepted, and shows the failure.
     pub(crate) fn reject(&self, row: OutboxRow, code: Code) -> Result<()> {
-        self.report_rejected_revision(&row, code)?;
+        self.reject_with_reason(row, code, None)
+    }
+
+    fn reject_with_reason(&self, row: OutboxRow, code: Code, reason: Option<String>) -> Result<()> {
+        self.report_rejected_revision(&row, code, reason.clone())?;
         self.settle_revision(&row, None)?;
         self.delete_outbox_row(&row.chat, row.local_id)?;
         self.release_waiting(&row.chat, row.local_id, Err(code))?;
@@ -444,6 +446,7 @@ impl Transaction<'_> {
             _ => self.put_message(&Message {
                 status: Some(DeliveryStatus::Rejected),
                 rejection_code: Some(code.as_str_name().to_owned()),
+                rejection_reason: reason,
                 ..message
             }),
         }

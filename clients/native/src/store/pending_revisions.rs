@@ -69,7 +69,12 @@ impl Transaction<'_> {
     }
 
     /// Records a failure if a rejected row is a revision.
-    pub(super) fn report_rejected_revision(&self, row: &OutboxRow, code: Code) -> Result<()> {
+    pub(super) fn report_rejected_revision(
+        &self,
+        row: &OutboxRow,
+        code: Code,
+        reason: Option<String>,
+    ) -> Result<()> {
         let action = match row.revision(&self.me.user, None).map(|it| it.relation) {
             Some(Relation::Reaction) => FailedAction::Reaction,
             Some(Relation::Edit) => FailedAction::Edit,
@@ -77,7 +82,7 @@ impl Transaction<'_> {
             Some(Relation::Reply | Relation::Unspecified) | None => return Ok(()),
         };
         let local_id = self.revised_message(row)?.map(|message| message.local_id);
-        self.record_failure(&row.chat, action, local_id, code)
+        self.record_failure(&row.chat, action, local_id, code, reason)
     }
 
     /// Rejects the edits that exceed the server's limit. Otherwise, a retry of the edited message

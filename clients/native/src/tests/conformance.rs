@@ -349,8 +349,9 @@ impl Model {
             }
             ["failures", ..] => {
                 let failures = store.run(|tx| tx.failures()).into_iter();
-                let failures =
-                    failures.map(|it| format!("{:?}:", it.action).to_lowercase() + &it.code);
+                let failures = failures.map(|it| {
+                    format!("{:?}:", it.action).to_lowercase() + &it.reason.unwrap_or(it.code)
+                });
                 assert_eq!(Vec::from_iter(failures), words[1..]);
             }
             ["finds", query, count] => assert_eq!(
@@ -450,7 +451,8 @@ fn describe(message: &Message) -> String {
 }
 
 fn status_name(message: &Message) -> Option<String> {
-    message.rejection_code.clone().or(message
+    let rejection = (message.rejection_reason.clone()).or(message.rejection_code.clone());
+    rejection.or(message
         .status
         .map(|status| format!("{status:?}").to_uppercase()))
 }
@@ -484,6 +486,7 @@ fn error(name: &str) -> v1::Error {
     v1::Error {
         code: code.into(),
         retryable: code >= Code::Overloaded,
+        message: "why".to_owned(),
         ..v1::Error::default()
     }
 }

@@ -33,6 +33,8 @@ pub struct Message {
     pub status: Option<DeliveryStatus>,
     /// For a rejected message, the protocol error code.
     pub rejection_code: Option<String>,
+    /// With the code `POLICY_VIOLATION`, the text that the app's backend has given for the user.
+    pub rejection_reason: Option<String>,
     /// Whether the message may have expired unnoticed, because this device missed receipts.
     pub is_status_unknown: bool,
     /// Group members who did not get the message because their queues were full.
@@ -81,6 +83,8 @@ pub struct Failure {
     pub local_id: Option<i64>,
     /// The protocol error code. With `ID_TOO_OLD`, an earlier attempt may have succeeded.
     pub code: String,
+    /// With the code `POLICY_VIOLATION`, the text that the app's backend has given for the user.
+    pub reason: Option<String>,
 }
 
 /// The action that a failure reports.

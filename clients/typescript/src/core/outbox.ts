@@ -161,7 +161,7 @@ export async function applySendResponse(
   const messageRef = response.messageRef ? fromWire(response.messageRef) : row.statusOf
   const code = response.error?.code ?? Code.INTERNAL
   const hadWaiting = await releaseWaiting(tx, row, isRejected ? undefined : messageRef, code)
-  if (isRejected) await handleRejection(tx, row, code)
+  if (isRejected) await handleRejection(tx, row, code, response.error?.message)
   else await handleAcceptance(tx, row, messageRef, response, acceptedAtMs)
   return hadWaiting || row.isResend === true
 }
@@ -342,12 +342,20 @@ function actionOf({ relatesTo, statusOf }: OutboxRow): keyof typeof RELATIONS | 
 }
 
 /** Handles a rejection. A message keeps its status if only a status query was rejected. */
-async function handleRejection(tx: WriteTransaction, row: OutboxRow, code: Code): Promise<void> {
+async function handleRejection(
+  tx: WriteTransaction,
+  row: OutboxRow,
+  code: Code,
+  reason?: string,
+): Promise<void> {
+  // The other codes have a text for developers.
+  const cause = code === Code.POLICY_VIOLATION ? { code, reason } : { code }
   const [target, action] = [await settleRevision(tx, row, undefined), actionOf(row)]
-  if (action) return addFailure(tx, { chat: row.to, action, localId: target?.localId, code })
+  if (action) return addFailure(tx, { chat: row.to, action, localId: target?.localId, ...cause })
   const message = await tx.get('messages', [row.to, row.localId])
   if (!message || row.statusOf) return
-  if (!row.isResend) return tx.put('messages', { ...message, status: { type: 'rejected', code } })
+  if (!row.isResend)
+    return tx.put('messages', { ...message, status: { type: 'rejected', ...cause } })
   // The message was resent after a restore. If its id was rejected as too old, the restored cluster
   // may still have the message, so query its status. Any other rejection means that the message is
   // lost.

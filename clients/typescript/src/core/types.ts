@@ -338,7 +338,8 @@ export type AccountChange =
  */
 export type DeliveryStatus =
   | { type: 'queued' | 'accepted' | 'delivered' | 'read' | 'expired' }
-  | { type: 'rejected'; code: Code }
+  /** With `POLICY_VIOLATION`, `reason` is the text that the app's backend has given for the user. */
+  | { type: 'rejected'; code: Code; reason?: string }
   /**
    * This device was removed from its account before the server responded, so the message may or may
    * not have been accepted. It is never resent automatically.
@@ -421,6 +422,8 @@ export interface Failure {
   /** The message concerned, if it is on this device. */
   localId?: number
   code: Code
+  /** With `POLICY_VIOLATION`, the text that the app's backend has given for the user. */
+  reason?: string
 }
 
 /** The kind of action that has failed. */
