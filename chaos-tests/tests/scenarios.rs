@@ -31,7 +31,7 @@ scenarios! {
     alerts = "alerts",
     connections = "connections",
     corruption = "corruption",
-    five_nodes = "kill-minority",
+    five_nodes = "hook-wait+kill-minority",
     floods = "connection-flood+group-flood",
     half_of_the_nodes = "kill-half",
     membership = "membership",

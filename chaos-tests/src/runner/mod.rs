@@ -43,7 +43,8 @@ use crate::hosts::Hosts;
 use crate::nemesis::bootstrap_kills::BOOTSTRAP_NODES;
 use crate::nemesis::{self, FaultContext};
 use crate::workload::{
-    GroupWorkload, OfflineUsers, ReadReceiptWorkload, SignUpWorkload, Workload, WorkloadConfig,
+    GroupWorkload, OfflineUsers, ReadReceiptWorkload, SignUpWorkload, UnreliableHook, Workload,
+    WorkloadConfig,
 };
 use roost_checker::history::Event;
 use roost_test_harness::accounts_client::Accounts;
@@ -111,7 +112,14 @@ pub async fn run(options: &Options) -> Result<Verdict> {
     let panics = record_panics();
     let mut hosts = Hosts::create(nodes).await?;
     let setup = Setup::nodes(nodes).shards(SHARDS).tls();
-    let setup = setup.toml(settings(&options.scenario));
+    let mut settings = settings(&options.scenario);
+    let mut hook = None;
+    if let Some(on_failure) = options.scenario.hook_failure_mode() {
+        let hook = hook.insert(UnreliableHook::start(options.seed).await?);
+        hosts.expose_to_nodes(hook.address())?;
+        settings += &hook.settings(on_failure);
+    }
+    let setup = setup.toml(settings);
     let replicas = if nodes < 5 || requirements.membership {
         3
     } else {
@@ -183,6 +191,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
             Err(error) => (0, Some(error)),
         };
     let failure = failure.or_else(|| panics.try_recv().ok().map(anyhow::Error::msg));
+    let failure = failure.or_else(|| hook?.check_coverage().err());
     let verdict = evaluate(options, ctx, failure).await?;
     Ok(verdict.with_files(files))
 }

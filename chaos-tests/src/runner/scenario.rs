@@ -21,6 +21,13 @@ impl Scenario {
         self.name.split('+').any(|part| part == HISTORY)
     }
 
+    /// Returns the nodes' `before_send.on_failure`, if they have a hook.
+    #[must_use]
+    pub fn hook_failure_mode(&self) -> Option<&str> {
+        let mut parts = self.name.split('+');
+        parts.find_map(|part| part.strip_prefix("hook-"))
+    }
+
     /// Whether Prometheus monitors the cluster, and its alerts are checked against the faults.
     #[must_use]
     pub fn has_alerts(&self) -> bool {
@@ -100,6 +107,16 @@ const SETS: &[(&str, &str, &[&str])] = &[
         HISTORY,
         "server-side history is enabled, also for the scenarios that are joined with this one",
         &["kill-leader", "kill-all"],
+    ),
+    (
+        "hook-wait",
+        "a slow and failing before-send hook delays messages, also in joined scenarios",
+        &["kill-leader"],
+    ),
+    (
+        "hook-pass",
+        "a slow and failing before-send hook lets messages pass, also in joined scenarios",
+        &["kill-leader"],
     ),
     (
         "gate-kills",

@@ -14,6 +14,7 @@
 //! files ([`MediaWorkload`]) and the two SDKs ([`SdkWorkload`]).
 
 mod group;
+mod hook;
 mod media;
 mod offline_users;
 mod read_receipts;
@@ -30,6 +31,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 pub use group::GroupWorkload;
+pub use hook::UnreliableHook;
 pub use media::{MediaUser, MediaWorkload};
 pub use offline_users::OfflineUsers;
 use rand::SeedableRng as _;
