@@ -1,5 +1,6 @@
 // Runs the commands in docs/examples/marketplace/README.md, with only the ports changed, and checks
-// their output. Then uses the example's backend to test reports and service files in the web app.
+// their output. Then uses the example's backend to test the hook, reports and service files in the
+// web app.
 //
 //     node marketplace.mjs ROOST_BINARY WEB_DIRECTORY WORK_DIRECTORY BASE_PORT BACKEND_PORT
 
@@ -24,7 +25,10 @@ const [startCommand, commands, expected] = [
 ].map((match) => match[1])
 
 const devArgs = [
-  ...startCommand.trim().split(' ').slice(1),
+  ...startCommand
+    .trim()
+    .split(' ')
+    .slice(1),
   '--base-port',
   basePort,
   '--web',
@@ -48,11 +52,11 @@ async function until(probe) {
 
 async function runExample() {
   await until(() => clusterOutput.includes('The web app is at'))
-  const script = `roost() { "$0" "$@"; }\n${commands}\nprintf '%s %s' "$TOKEN" "$SECRET" >secrets`
+  const script = `roost() { "$0" "$@"; }\n${commands}\nprintf '%s %s %s' "$TOKEN" "$SECRET" "$HOOK_SECRET" >secrets`
   const { stdout } = await promisify(execFile)('sh', ['-ec', script, binary], { cwd })
   assert.equal(stdout, expected)
-  const [TOKEN, SECRET] = readFileSync(path.join(cwd, 'secrets'), 'utf8').split(' ')
-  Object.assign(process.env, { TOKEN, SECRET })
+  const [TOKEN, SECRET, HOOK_SECRET] = readFileSync(path.join(cwd, 'secrets'), 'utf8').split(' ')
+  Object.assign(process.env, { TOKEN, SECRET, HOOK_SECRET })
 }
 
 async function reportInBrowser() {
@@ -65,6 +69,10 @@ async function reportInBrowser() {
   await api('POST', 'broadcasts', { id: '1', to: [bob.phone], text: 'Free cups', file })
   await bob.openChat('Free cups')
   await bob.until(() => document.querySelector('.bubble img')?.naturalWidth === 400)
+
+  await bob.sendText('Write to bob@example.com')
+  await bob.waitForText('Not sent: Please do not share email addresses')
+  await bob.review('rejected-by-hook')
 
   const sendReport = async (label, reason) => {
     await bob.page.locator(`label ::-p-text(${label})`).click()

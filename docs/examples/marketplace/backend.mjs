@@ -5,7 +5,7 @@ import { createServer } from 'node:http'
 import { buffer } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
 
-const { TOKEN, SECRET } = process.env
+const { TOKEN, SECRET, HOOK_SECRET } = process.env
 export const ROOST = 'http://127.0.0.1:7701'
 const ATTEMPTS_MAX = 8
 
@@ -77,8 +77,16 @@ export async function closeAccount(id) {
 /** The webhook's messages and events by id, which removes duplicates. Use a database instead. */
 export const inbox = new Map()
 
-function isAuthentic({ 'roost-timestamp': time, 'roost-signature': signature = '' }, body) {
-  const mac = createHmac('sha256', SECRET).update(`${time}.`).update(body).digest('hex')
+const EMAIL = /[^\s@]@[^\s@]{1,255}\.\p{L}{2}/u
+
+/** Decides on a user's message or edit. Deals must stay on the marketplace. */
+function check({ text, file, custom, xmpp }) {
+  const hasEmail = EMAIL.test([text, file?.name, custom?.payload, xmpp].join(' '))
+  return hasEmail ? { allow: false, reason: 'Please do not share email addresses' } : { allow: true }
+}
+
+function isAuthentic({ 'roost-timestamp': time, 'roost-signature': signature = '' }, body, secret) {
+  const mac = createHmac('sha256', secret).update(`${time}.`).update(body).digest('hex')
   const [actual, expected] = [Buffer.from(signature), Buffer.from(`sha256=${mac}`)]
   const isFresh = Date.now() / 1000 - Number(time) < 300
   return isFresh && actual.length === expected.length && timingSafeEqual(actual, expected)
@@ -88,8 +96,11 @@ createServer(async (request, response) => {
   if (request.url === '/jwks.json')
     return response.end(JSON.stringify({ keys: [publicKey.export({ format: 'jwk' })] }))
   const body = await buffer(request).catch(() => '')
-  if (!isAuthentic(request.headers, body)) return response.writeHead(401).end()
+  const isHook = request.url === '/before-send'
+  if (!isAuthentic(request.headers, body, isHook ? HOOK_SECRET : SECRET))
+    return response.writeHead(401).end()
   const { messages, events } = JSON.parse(body)
+  if (isHook) return response.end(JSON.stringify({ results: messages.map(check) }))
   for (const item of [...messages, ...events]) inbox.set(item.id, item)
   response.end()
 }).listen(8080, '127.0.0.1')

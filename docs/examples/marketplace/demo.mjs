@@ -34,7 +34,7 @@ async function write(user, chat, text) {
   const sent = await user.send(toRoostId(chat), text)
   await user.flush(30_000)
   const { status } = await user.getMessage(sent.chat, sent.localId)
-  return status.type === 'rejected' ? Code[status.code] : 'sent'
+  return status.type === 'rejected' ? (status.reason ?? Code[status.code]) : 'sent'
 }
 
 const [ann, sam, eve] = [
@@ -46,6 +46,7 @@ const [ann, sam, eve] = [
 console.log('Ann writes to Sam before ordering:', await write(ann, 'user:sam', 'Hello'))
 const { seq } = await placeOrder({ id: 17, buyer: 'ann', seller: 'sam', photo })
 console.log('After ordering:', await write(ann, 'user:sam', 'Does it come in blue?'))
+console.log('Sam sends an email address:', await write(sam, 'user:ann', 'Mail sam@example.com'))
 const { content } = await message(ann, 'market', ({ content }) => content.file?.isDownloaded)
 console.log(`Ann gets "${content.text}" with ${content.file.name}`)
 await ann.markRead('market')
