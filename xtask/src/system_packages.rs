@@ -50,7 +50,8 @@ pub(crate) fn ensure() -> Result<()> {
 pub(crate) fn ensure_test_tools() -> Result<()> {
     ensure_python()?;
     ensure_prometheus()?;
-    let commands: [(&str, &str, &[&str]); 5] = [
+    let commands: [(&str, &str, &[&str]); 6] = [
+        ("default-jre-headless", "java", &["--version"]),
         ("go-sendxmpp", "go-sendxmpp", &["--version"]),
         ("mcabber", "mcabber", &["-V"]),
         ("bsdutils", "script", &["--version"]),

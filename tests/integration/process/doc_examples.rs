@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
+use crate::service_accounts::api_client;
 use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(180);
@@ -146,6 +147,40 @@ async fn javascript_example_sends_and_listens() -> Result<()> {
         "{received:?}"
     );
     cluster.wait_for_queue_length(BOB, 0).await?;
+    cluster.finish().await
+}
+
+/// Generates, type-checks and runs both clients. It runs in a copy of the examples.
+const OPENAPI_SCRIPT: &str = r#"
+    cp docs/examples/openapi/* "$WORK"
+    modules=$PWD/node_modules
+    cd "$WORK"
+    generate() { "${PYTHON%/*}/openapi-generator-cli" generate -i "$API/openapi.json" "$@" >&2; }
+    generate -g typescript-fetch -o client
+    generate -g python -o .
+    "$modules/.bin/tsc" --noEmit --strict --module preserve --target esnext --skipLibCheck \
+        --typeRoots "$modules/@types" --types node first_steps.ts >&2
+    "$modules/.bin/esbuild" first_steps.ts --bundle --format=esm --outfile=first_steps.mjs
+    node first_steps.mjs
+    "$PYTHON" first_steps.py
+"#;
+
+/// OpenAPI Generator's TypeScript and Python clients run the backend API guide's first steps.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn generated_clients_run_the_first_steps() -> Result<()> {
+    let python = Python::prepare().await?;
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
+    let shop = api_client(&cluster, "shop --scopes send,users,groups").await?;
+    let work = tempfile::tempdir()?;
+    let stdout = run(Command::new("sh")
+        .args(["-ec", OPENAPI_SCRIPT])
+        .envs([("WORK", work.path()), ("PYTHON", &python.binary)])
+        .env("API", cluster.local.node(1).web_url() + "/api/v1")
+        .env("TOKEN", shop.1))
+    .await?;
+    let expected = "user:42\naccepted\nuser:42\n404 NOT_FOUND\n";
+    ensure!(stdout == expected.repeat(2), "{stdout}");
     cluster.finish().await
 }
 
