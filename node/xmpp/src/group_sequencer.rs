@@ -19,6 +19,10 @@ use tokio::time::Instant;
 /// Maximum time that group messages are held while waiting for the client to join their room.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Time that a client may wait after learning of a new room before [`JOIN_TIMEOUT`] starts. Gajim
+/// joins a room 10 s after its bookmark has appeared.
+const AUTOJOIN_DELAY: Duration = Duration::from_secs(10);
+
 /// Maximum time that a message waits for earlier messages. Some never arrive, for example because
 /// the user's queue was full.
 const REORDER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,6 +53,8 @@ struct GroupState {
     newest_seq: u64,
     /// Number of the client's messages whose seqs are not known yet.
     pending_sends: usize,
+    /// Time at which the client is expected to join, if the user was added during this stream.
+    autojoin_at: Option<Instant>,
 }
 
 /// The groups that a client has joined or received messages from.
@@ -66,6 +72,11 @@ impl GroupSequencer {
 
     fn state_mut(&mut self, group: &str) -> &mut GroupState {
         self.groups.entry(group.to_owned()).or_default()
+    }
+
+    /// Records that the client was told that the user has been added to the group.
+    pub(crate) fn announce(&mut self, group: &str, now: Instant) {
+        self.state_mut(group).autojoin_at = Some(now + AUTOJOIN_DELAY);
     }
 
     /// Records that the client joined the group's room when the group's last seq was `newest_seq`.
@@ -120,7 +131,7 @@ impl GroupSequencer {
         }
         let deadline = match state.room {
             Some(_) => now + REORDER_TIMEOUT,
-            None => now + JOIN_TIMEOUT,
+            None => state.autojoin_at.map_or(now, |at| at.max(now)) + JOIN_TIMEOUT,
         };
         let message = GroupMessage::Entry(Box::new(incoming));
         self.held_messages
@@ -249,6 +260,19 @@ mod tests {
         assert_eq!(groups.room_state("group.a"), Some(RoomState::NotJoined));
         assert_eq!(groups.push(entry("group.a", 3), now), None);
         assert_eq!(drain_ready(&mut groups, now), "3");
+    }
+
+    #[test]
+    fn new_group_waits_for_a_delayed_autojoin() {
+        let mut groups = GroupSequencer::default();
+        let now = Instant::now();
+        groups.announce("group.a", now);
+        groups.push(entry("group.a", 1), now);
+        let deadline = now + AUTOJOIN_DELAY + JOIN_TIMEOUT;
+        assert_eq!(groups.next_deadline(), Some(deadline));
+        assert_eq!(drain_ready(&mut groups, now + JOIN_TIMEOUT), "");
+        groups.join("group.a", 1);
+        assert_eq!(drain_ready(&mut groups, now + JOIN_TIMEOUT), "1");
     }
 
     /// All members see a group's messages in the same order, even if the response to a member's own

@@ -225,7 +225,9 @@ fn disco_info(target: IqTarget<'_>) -> Element {
         .with_child(identity("pubsub", "pep"))
         .with_children(features)
         .with_child(feature(ns::PUBSUB.to_owned()))
-        // Clients that use the older bookmark format see the same rooms.
+        // Clients that use an older bookmark format see the same rooms (XEP-0402, section 5.3).
+        // Gajim follows bookmark events only if both features are advertised.
         .with_child(feature(format!("{}#compat", ns::BOOKMARKS)))
+        .with_child(feature(format!("{}#compat-pep", ns::BOOKMARKS)))
         .with_children(pubsub_features)
 }

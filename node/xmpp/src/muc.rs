@@ -3,7 +3,7 @@
 //! The group `group.NAME` is the room `NAME@groups.DOMAIN`. Every member counts as an occupant,
 //! whether or not they are connected, because messages reach all members. A member's [`nickname`]
 //! is their phone number. Only members may join. A client discovers its rooms through its bookmarks
-//! (XEP-0402).
+//! (XEP-0402), or else through invitations.
 
 use roost_base::ids::UserId;
 use roost_messaging::accounts::Identity;
@@ -343,6 +343,15 @@ pub(crate) fn bookmark(room: String, name: &str, own_user: &str) -> PublishedIte
         .with_child(Element::new(ns::BOOKMARKS, "nick").with_text(nickname(own_user)));
     let payload = conference.to_xml();
     PublishedItem { id: room, payload }
+}
+
+/// Builds the invitation for a user who has been added to a group (XEP-0045, section 7.8.2).
+pub(crate) fn invitation(xmpp: &Xmpp, notice: &GroupNotice, full_jid: &str) -> Element {
+    let invite = Element::new(ns::MUC_USER, "invite").with("from", xmpp.bare_jid(&notice.by));
+    Element::new(ns::CLIENT, "message")
+        .with("from", xmpp.bare_jid(&notice.group))
+        .with("to", full_jid)
+        .with_child(Element::new(ns::MUC_USER, "x").with_child(invite))
 }
 
 /// Describes the service that hosts all rooms (XEP-0045, section 6.2).

@@ -10,6 +10,7 @@ use roost_client::{
 };
 use roost_messaging::accounts::Identity;
 use roost_proto::v1::{Envelope, GroupNotice, Notice, notice};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::context::Xmpp;
@@ -37,6 +38,8 @@ pub(crate) struct Inbox {
     pub(crate) wants_carbons: bool,
     /// Whether the client has requested the blocklist, and is therefore notified of changes.
     pub(crate) wants_block_pushes: bool,
+    /// Whether the client learns of new rooms from bookmark events. Others are sent an invitation.
+    pub(crate) follows_bookmarks: bool,
     pub(crate) groups: GroupSequencer,
     pub(crate) message_ids: MessageIdMap,
     user: UserId,
@@ -62,6 +65,7 @@ impl Inbox {
             xmpp,
             wants_carbons: false,
             wants_block_pushes: false,
+            follows_bookmarks: false,
             groups: GroupSequencer::default(),
             message_ids: MessageIdMap::default(),
             user: identity.user.clone(),
@@ -158,7 +162,10 @@ impl Inbox {
                     group: String::new(),
                     ..envelope.clone()
                 };
-                self.delivered_stanza(&direct_envelope, location, &from)
+                // Mark it as a private message from an occupant (XEP-0045, section 7.5). A client
+                // would otherwise take the room for a user, and never join it.
+                let message = self.delivered_stanza(&direct_envelope, location, &from)?;
+                Some(message.with_child(Element::new(ns::MUC_USER, "x")))
             }
         }
     }
@@ -238,7 +245,7 @@ impl Inbox {
     }
 
     /// Returns the stanzas for a group change: the change itself if the client is in the room, and
-    /// a bookmark update if the user was added to or removed from the group.
+    /// a bookmark update or an invitation if the user was added to or removed from the group.
     fn room_change_stanzas(&mut self, change: &GroupNotice) -> Vec<Element> {
         let group = &change.group;
         let own_user = self.user.as_str();
@@ -254,6 +261,10 @@ impl Inbox {
             let bookmark = muc::bookmark(room, &change.name, own_user);
             let event = pubsub::items_event(&self.xmpp, &self.user, ns::BOOKMARKS, vec![bookmark]);
             stanzas.push(event.with("to", &*self.full_jid));
+            if !self.follows_bookmarks && self.groups.room_state(group) != Some(RoomState::Joined) {
+                stanzas.push(muc::invitation(&self.xmpp, change, &self.full_jid));
+            }
+            self.groups.announce(group, Instant::now());
         } else if includes_user(&change.removed) {
             let retraction = Element::new(ns::PUBSUB_EVENT, "retract").with("id", room);
             let items = Element::new(ns::PUBSUB_EVENT, "items").with("node", ns::BOOKMARKS);

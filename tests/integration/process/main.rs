@@ -64,6 +64,7 @@ mod verdict;
 mod web_app;
 mod xmpp;
 mod xmpp_replies_and_edits;
+mod xmpp_requests;
 mod xmpp_resumption;
 
 use std::time::Duration;

@@ -148,11 +148,16 @@ pub(super) async fn handle(
             set_options(accounts, caller, topic, &form).await?;
             Ok(None)
         }
-        PubsubRequest::Private(element) if element.is(LEGACY_BOOKMARKS, "storage") => {
-            let existing = load_private(accounts, caller, element).await?;
-            legacy_bookmarks(xmpp, caller, existing).await.map(Some)
+        PubsubRequest::Private(element) => {
+            let ids = vec![private_id(&element)];
+            // If nothing is stored, the response has the empty element (XEP-0049, section 2).
+            let stored = load_own_element(accounts, caller, PRIVATE_TOPIC, ids).await?;
+            let mut element = stored.unwrap_or(element);
+            if element.is(LEGACY_BOOKMARKS, "storage") {
+                element = add_legacy_bookmarks(xmpp, caller, element).await?;
+            }
+            Ok(Some(Element::new(ns::PRIVATE, "query").with_child(element)))
         }
-        PubsubRequest::Private(element) => load_private(accounts, caller, element).await.map(Some),
         PubsubRequest::SetPrivate(content) => {
             let PublishedItem { id, payload } = published_item(private_id(&content), &content);
             let topic = PRIVATE_TOPIC.to_owned();
@@ -169,6 +174,11 @@ pub(super) async fn handle(
             let publisher = resolve_user(xmpp, &publisher)?;
             let items = if publisher == caller.user && topic == ns::BOOKMARKS {
                 load_bookmarks(xmpp, caller, &ids).await?
+            } else if publisher == caller.user && topic == LEGACY_BOOKMARKS {
+                let stored = load_own_element(accounts, caller, &topic, ids).await?;
+                let storage = stored.unwrap_or_else(|| Element::new(LEGACY_BOOKMARKS, "storage"));
+                let storage = add_legacy_bookmarks(xmpp, caller, storage).await?;
+                vec![published_item("current".to_owned(), &storage)]
             } else {
                 load_items(accounts, caller, &publisher, &topic, ids, items_max).await?
             };
@@ -234,15 +244,11 @@ async fn load_bookmarks(
 const LEGACY_BOOKMARKS: &str = "storage:bookmarks";
 
 /// Adds the user's rooms to their stored legacy bookmarks.
-async fn legacy_bookmarks(
+async fn add_legacy_bookmarks(
     xmpp: &Xmpp,
     caller: &Identity,
-    existing: Element,
+    mut storage: Element,
 ) -> Result<Element, Failure> {
-    let stored_element = existing.children().next().cloned();
-    let Some(mut storage) = stored_element else {
-        return Ok(existing);
-    };
     for (room, name) in muc::user_rooms(xmpp, caller).await? {
         let is_listed = |element: &Element| element.attribute("jid") == Some(&*room);
         if !storage.children().any(is_listed) {
@@ -253,24 +259,23 @@ async fn legacy_bookmarks(
             storage = storage.with_child(conference);
         }
     }
-    Ok(Element::new(ns::PRIVATE, "query").with_child(storage))
+    Ok(storage)
 }
 
-/// Returns the user's private XML element that has the same name as `element`. If nothing is
-/// stored, returns the empty element (XEP-0049, section 2).
-async fn load_private(
+/// Returns the payload of the user's latest item in `topic` that has one of these ids, or any id if
+/// the list is empty.
+async fn load_own_element(
     accounts: &Accounts,
     caller: &Identity,
-    element: Element,
-) -> Result<Element, Failure> {
-    let ids = vec![private_id(&element)];
-    let existing = match load_items(accounts, caller, &caller.user, PRIVATE_TOPIC, ids, 1).await {
+    topic: &str,
+    ids: Vec<String>,
+) -> Result<Option<Element>, Failure> {
+    let existing = match load_items(accounts, caller, &caller.user, topic, ids, 1).await {
         Ok(existing) => existing.into_iter().next(),
         Err(("item-not-found", _)) => None,
         Err(error) => return Err(error),
     };
-    let existing = existing.and_then(|item| xml::parse(&item.payload, usize::MAX).ok());
-    Ok(Element::new(ns::PRIVATE, "query").with_child(existing.unwrap_or(element)))
+    Ok(existing.and_then(|item| xml::parse(&item.payload, usize::MAX).ok()))
 }
 
 async fn retract(

@@ -172,6 +172,8 @@ impl Stream {
             .with("from", &*self.inbox.bare_jid)
             .with("to", &*self.inbox.full_jid);
         self.capabilities = node;
+        // Most clients do, and would show a needless invitation that arrived before their response.
+        self.inbox.follows_bookmarks = true;
         self.send_stanza(transport, request.with_child(disco_info));
     }
 
@@ -179,6 +181,7 @@ impl Stream {
         let disco_info = response.child(ns::DISCO_INFO, "query");
         let interests = disco_info.map(pubsub::parse_interests).unwrap_or_default();
         let is_first = self.interests.is_empty() && !interests.is_empty();
+        self.inbox.follows_bookmarks = interests.iter().any(|topic| topic == ns::BOOKMARKS);
         self.interests = interests.into();
         if is_first {
             self.fetch_all_latest_items();
