@@ -50,8 +50,8 @@ const MESSAGE_NAMESPACES: [&str; 34] = [
     ns::JINGLE_MESSAGE,
     JINGLE,
     "http://gultsch.de/xmpp/drafts/omemo/dlts-srtp-verification",
-    "urn:xmpp:call-invites:0",
-    "urn:xmpp:call-message:1",
+    CALL_INVITES,
+    CALL_MESSAGE,
     "urn:xmpp:jingle:apps:rtp:1",
 ];
 
@@ -81,6 +81,8 @@ const IQ_NAMESPACES: [&str; 10] = [
     "urn:xmpp:time",
 ];
 
+const CALL_INVITES: &str = "urn:xmpp:call-invites:0";
+const CALL_MESSAGE: &str = "urn:xmpp:call-message:1";
 const JINGLE: &str = "urn:xmpp:jingle:1";
 const SIGNED: &str = "jabber:x:signed";
 
@@ -97,6 +99,11 @@ pub(crate) fn is_allowed_in_message(element: &Element) -> bool {
 /// without a body would change the room's subject (XEP-0045, section 8.1).
 pub(crate) fn is_allowed_in_room(element: &Element) -> bool {
     is_allowed_in_message(element) && !element.is(ns::CLIENT, "subject")
+}
+
+/// Whether an element proposes, answers or ends a call (XEP-0353 and 0482).
+pub(crate) fn is_call_signal(element: &Element) -> bool {
+    [ns::JINGLE_MESSAGE, CALL_INVITES, CALL_MESSAGE].contains(&element.namespace())
 }
 
 /// Whether an element is forwarded in presence stanzas.

@@ -23,13 +23,15 @@
 //! - For stream management (XEP-0198), [`inbound_stanza_tracker`] counts the client's stanzas that
 //!   have been fully handled, and [`unacked`] tracks the stanzas that the client has not
 //!   acknowledged.
-//! - [`receipt_tracker`] waits for receipts, and [`group_sequencer`] orders group messages.
+//! - [`receipt_tracker`] waits for receipts, and [`forwarded_iqs`] for other devices' responses.
+//!   [`group_sequencer`] orders group messages.
 //!
 //! `docs/reference/xmpp-support.md` lists the supported features.
 
 mod context;
 mod data_forms;
 mod element_allowlist;
+mod forwarded_iqs;
 mod group_sequencer;
 mod http_upload;
 mod inbound_stanza_tracker;

@@ -180,12 +180,19 @@ pub(crate) fn from_envelope(
     } else {
         &stanza.id
     };
+    let payload = element_allowlist::unpack(&stanza.payload, is_allowed, bytes_max);
+    // A call continues between two devices, so its messages name the sender's (XEP-0353, section
+    // 3). An occupant JID already has a resource.
+    let from = if !from.contains('/') && payload.iter().any(element_allowlist::is_call_signal) {
+        format!("{from}/{}", envelope.device)
+    } else {
+        from.to_owned()
+    };
     let message = Element::new(ns::CLIENT, "message")
         .with("type", kind)
         .with("id", &**id)
         .with("from", from)
         .with("to", to);
-    let payload = element_allowlist::unpack(&stanza.payload, is_allowed, bytes_max);
     Some(message.with_children(replies_and_edits::merge_text(stanza.text, payload)))
 }
 

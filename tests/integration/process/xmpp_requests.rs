@@ -70,5 +70,44 @@ async fn request_is_carried_out_or_gets_an_error() -> Result<()> {
         "{welcome}"
     );
 
+    check_call(&mut ann, &mut bob).await?;
     cluster.finish().await
+}
+
+/// Checks that the messages of a call name their devices (XEP-0353), and that the offer reaches the
+/// device that answered only once its user has shared their presence.
+async fn check_call(ann: &mut XmppClient, bob: &mut XmppClient) -> Result<()> {
+    let (caller, callee) = (format!("{ANN}@localhost/2"), format!("{BOB}@localhost/2"));
+    let signal = |name, to| {
+        format!("<message to='{to}'><{name} xmlns='urn:xmpp:jingle-message:0' id='c'/></message>")
+    };
+    ann.send_raw(&signal("propose", format!("{BOB}@localhost")))
+        .await?;
+    let proposal = receive(bob, "<propose").await?;
+    ensure!(attribute(&proposal, "from") == Some(&caller), "{proposal}");
+    bob.send_raw(&signal("proceed", caller.clone())).await?;
+    let answer = receive(ann, "<proceed").await?;
+    ensure!(attribute(&answer, "from") == Some(&callee), "{answer}");
+
+    let offer =
+        format!("<iq type='set' id='o' to='{callee}'><jingle xmlns='urn:xmpp:jingle:1'/></iq>");
+    ann.send_raw(&offer).await?;
+    receive(ann, "<service-unavailable").await?;
+    ann.send_raw(&format!(
+        "<presence type='subscribe' to='{BOB}@localhost'/>"
+    ))
+    .await?;
+    receive(bob, "type='subscribe'").await?;
+    bob.send_raw(&format!(
+        "<presence type='subscribed' to='{ANN}@localhost'/>"
+    ))
+    .await?;
+    receive(ann, "type='subscribed'").await?;
+    ann.send_raw(&offer).await?;
+    receive(bob, "<jingle").await?;
+    bob.send_raw(&format!("<iq type='result' id='o' to='{caller}'/>"))
+        .await?;
+    let response = receive(ann, " id='o'").await?;
+    ensure!(attribute(&response, "type") == Some("result"), "{response}");
+    Ok(())
 }

@@ -14,7 +14,7 @@ use super::{Outcome, Stream, close_reason};
 use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::xml::Element;
-use crate::{context, ns, pubsub, queue_to_stanzas, roster_blocklist_vcard};
+use crate::{context, forwarded_iqs, ns, pubsub, queue_to_stanzas, roster_blocklist_vcard};
 
 /// Maximum number of presence stanzas buffered for an inactive client. Any more are dropped.
 const HELD_PRESENCES_MAX: usize = 4096;
@@ -129,6 +129,15 @@ impl Stream {
         Ok(())
     }
 
+    /// Whether the client receives this event. An iq is addressed to the device, so it does not
+    /// depend on the presence priority (RFC 6121, section 8.5.3.1).
+    pub(super) fn accepts(&self, event: &EphemeralEvent) -> bool {
+        match &event.event {
+            Some(ephemeral_event::Event::Iq(iq)) => iq.is_response || self.presence.online,
+            _ => self.is_available,
+        }
+    }
+
     /// Handles an ephemeral event from another user or from another of the user's devices.
     pub(super) fn handle_ephemeral_event(
         &mut self,
@@ -155,12 +164,16 @@ impl Stream {
                         .with_child(Element::new(ns::CHAT_STATES, state))
                 })
             }
-            Some(ephemeral_event::Event::Iq(iq)) => queue_to_stanzas::relayed_iq(
-                &iq.stanza,
-                &device,
-                full_jid,
-                self.xmpp.stanza_bytes_max(),
-            ),
+            Some(ephemeral_event::Event::Iq(iq)) => {
+                let bytes_max = self.xmpp.stanza_bytes_max();
+                let stanza = queue_to_stanzas::relayed_iq(&iq.stanza, &device, full_jid, bytes_max);
+                if let Some(response) = stanza.as_ref().filter(|_| iq.is_response) {
+                    let id = response.attribute("id").unwrap_or_default().to_owned();
+                    self.forwarded_iqs
+                        .take(&forwarded_iqs::Request { device, id });
+                }
+                stanza
+            }
             Some(ephemeral_event::Event::Pubsub(pubsub_event)) => {
                 if let Ok(publisher) = UserId::parse(&event.from) {
                     self.fetch_pubsub_event(publisher, pubsub_event);

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use roost_base::ids::UserId;
 use roost_messaging::accounts::ephemeral;
 use roost_proto::v1::{XmppIq, ephemeral_event};
+use tokio::time::Instant;
 
 use super::{Outcome, Stream};
 use crate::iq::{ClusterRequest, IqAction, IqTarget};
 use crate::roster_blocklist_vcard::RosterRequest;
 use crate::transport::Transport;
 use crate::xml::Element;
-use crate::{element_allowlist, iq, message_translation, ns, pubsub};
+use crate::{element_allowlist, forwarded_iqs, iq, message_translation, ns, pubsub};
 
 /// Maximum size of an iq request or response forwarded to another client. A call offer takes a few
 /// thousand bytes.
@@ -121,9 +122,19 @@ impl Stream {
 
     /// Forwards an iq request or response to a device (RFC 6121, section 8.5.3).
     fn forward_iq(&mut self, iq: Element, is_request: bool, user: UserId, device: u32) {
+        let request = forwarded_iqs::Request {
+            device: self.xmpp.full_jid(user.as_str(), device),
+            id: iq.attribute("id").unwrap_or_default().to_owned(),
+        };
+        if is_request {
+            if self.forwarded_iqs.is_full() {
+                let error = self.device_error(request, "resource-constraint");
+                return self.track_stanza(async { Outcome::Respond(vec![error]) });
+            }
+            self.forwarded_iqs.push(request.clone(), Instant::now());
+        }
         let xmpp = Arc::clone(&self.xmpp);
         let caller = self.identity.clone();
-        let full_jid = self.inbox.full_jid.clone();
         self.track_stanza(async move {
             let stanza = iq.to_xml();
             let is_allowed = stanza.len() <= FORWARDED_IQ_BYTES_MAX
@@ -142,13 +153,23 @@ impl Stream {
                 _ => 0,
             };
             if device_count == 0 && is_request {
-                let error =
-                    message_translation::stanza_error(&iq, &full_jid, "service-unavailable", None);
-                Outcome::Respond(vec![error])
+                Outcome::NotForwarded(request)
             } else {
                 Outcome::Done
             }
         });
+    }
+
+    /// Builds the error that the server returns in place of a device's response.
+    pub(super) fn device_error(
+        &self,
+        request: forwarded_iqs::Request,
+        condition: &'static str,
+    ) -> Element {
+        let iq = Element::new(ns::CLIENT, "iq")
+            .with("id", request.id)
+            .with("to", request.device);
+        message_translation::stanza_error(&iq, &self.inbox.full_jid, condition, None)
     }
 
     /// Requests the client's capabilities if its presence shows that they have changed (XEP-0115).

@@ -34,6 +34,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::{Failure, Xmpp, normalize_jid};
+use crate::forwarded_iqs::{self, ForwardedIqs};
 use crate::group_sequencer::GroupMessage;
 use crate::inbound_stanza_tracker::{PENDING_STANZAS_MAX, PendingStanzas};
 use crate::login::Login;
@@ -133,6 +134,8 @@ enum Outcome {
     Respond(Vec<Element>),
     /// The cluster's response to an iq request.
     ClusterResponse(Element),
+    /// An iq request could not be forwarded to its device.
+    NotForwarded(forwarded_iqs::Request),
     /// The cluster's response to a group message, which is echoed to the client. The element is the
     /// client's stanza without its children.
     SentToGroup(Envelope, Element, Result<SendResult, Error>),
@@ -200,6 +203,7 @@ pub(super) struct Stream {
     pending: PendingStanzas<Outcome>,
     /// Number of pending stanzas that are cluster requests.
     cluster_requests: usize,
+    forwarded_iqs: ForwardedIqs,
     receipts: ReceiptTracker,
     unacked: Unacked,
     resumption: Option<Resumption>,
@@ -240,6 +244,7 @@ impl Stream {
             pubsub_events: SelectAll::new(),
             pending: PendingStanzas::new(),
             cluster_requests: 0,
+            forwarded_iqs: ForwardedIqs::default(),
             receipts: ReceiptTracker::new(Arc::clone(&client)),
             client,
             attach_done,
@@ -316,7 +321,7 @@ impl Stream {
                     }
                 }
                 Some(ephemeral) = ephemeral_events.next() => {
-                    if self.is_available && self.has_ephemeral_capacity(transport) {
+                    if self.accepts(&ephemeral) && self.has_ephemeral_capacity(transport) {
                         self.handle_ephemeral_event(transport, ephemeral);
                     }
                 }
@@ -495,6 +500,10 @@ impl Stream {
                 self.cluster_requests -= 1;
                 vec![response]
             }
+            Outcome::NotForwarded(request) => {
+                let request = self.forwarded_iqs.take(&request);
+                Vec::from_iter(request.map(|it| self.device_error(it, "service-unavailable")))
+            }
             Outcome::InitialPresence {
                 subscription_requests,
                 receipts_note,
@@ -544,6 +553,10 @@ impl Stream {
                     }
                 }
             }
+        }
+        while let Some(request) = self.forwarded_iqs.pop_expired(now) {
+            let error = self.device_error(request, "remote-server-timeout");
+            self.send_stanza(transport, error);
         }
         let is_expired = self.pong_deadline.is_some_and(|deadline| deadline <= now);
         if is_expired || !self.has_backlog() {

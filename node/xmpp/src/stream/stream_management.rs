@@ -212,6 +212,7 @@ impl Stream {
             self.inbox.message_ids.save_deadline(),
             group_deadline,
             self.pong_deadline,
+            self.forwarded_iqs.next_deadline(),
         ];
         let deadlines = deadlines.into_iter().flatten();
         deadlines.fold(idle_deadline, Instant::min)
