@@ -101,6 +101,20 @@ impl Xmpp {
     }
 }
 
+/// Returns an error with a stanza error condition (RFC 6120, section 8.3.3) and its text.
+pub(crate) fn fail<T>(condition: &'static str, reason: impl Into<String>) -> Result<T, Failure> {
+    Err((condition, reason.into()))
+}
+
+/// Resolves the bare JID of a user. Rooms, occupants and devices are rejected.
+pub(crate) fn resolve_account(xmpp: &Xmpp, address: &str) -> Result<UserId, Failure> {
+    let user = resolve_user(xmpp, address)?;
+    if UserId::is_group(user.as_str()) || address.contains('/') {
+        return fail("not-acceptable", "the address must be a user's bare JID");
+    }
+    Ok(user)
+}
+
 pub(crate) fn resolve_user(xmpp: &Xmpp, address: &str) -> Result<UserId, Failure> {
     let user = xmpp.parse_jid(address);
     user.map_err(|condition| (condition, address.to_owned()))
@@ -116,6 +130,7 @@ pub(crate) fn to_failure(error: Error) -> Failure {
     let condition = match error.code() {
         Code::NotFound => "item-not-found",
         Code::Invalid => "bad-request",
+        Code::Forbidden => "forbidden",
         _ if error.retryable => "resource-constraint",
         _ => "not-allowed",
     };

@@ -12,6 +12,7 @@
 //! A stream uses these modules:
 //!
 //! - [`context`] provides the domain's addresses and access to the node's services.
+//! - [`addressing`] decides what a message or presence stanza asks for, or rejects it.
 //! - [`message_translation`] translates between stanzas and envelopes, and [`queue_to_stanzas`]
 //!   translates queue entries and other users' events. [`element_allowlist`] defines what clients
 //!   may send each other, and [`http_upload`] exposes files as signed URLs.
@@ -28,6 +29,7 @@
 //!
 //! `docs/reference/xmpp-support.md` lists the supported features.
 
+mod addressing;
 mod context;
 mod data_forms;
 mod element_allowlist;

@@ -40,6 +40,8 @@ pub(crate) enum ParsedMessage {
     Typing(bool),
     /// Nothing to forward. An example is a receipt, because the server generates receipts itself.
     Ignored,
+    /// A request or content that the server would have to drop entirely.
+    Unsupported,
 }
 
 /// A message from a client.
@@ -63,7 +65,11 @@ pub(crate) struct Outgoing {
 /// Parses a client's message. `relates_to` is the earlier message that it refers to, if that
 /// message's ref is known.
 pub(crate) fn parse(message: &Element, relates_to: Option<Reference>) -> ParsedMessage {
-    if let Some(displayed) = message.child(ns::MARKERS, "displayed") {
+    let has_body = message.child(ns::CLIENT, "body").is_some();
+    if let Some(displayed) = message
+        .child(ns::MARKERS, "displayed")
+        .filter(|_| !has_body)
+    {
         let id = displayed.attribute("id").unwrap_or_default();
         return ParsedMessage::Displayed(id.to_owned());
     }
@@ -73,6 +79,9 @@ pub(crate) fn parse(message: &Element, relates_to: Option<Reference>) -> ParsedM
     let id = message_id(origin, stanza_id);
     let (text, payload) = extract_content(message, relates_to.as_ref());
     if text.is_none() && payload.is_empty() {
+        if !message.children().all(is_notification) {
+            return ParsedMessage::Unsupported;
+        }
         let mut states = message.children();
         let state = states.find(|state| state.namespace() == ns::CHAT_STATES);
         return state.map_or(ParsedMessage::Ignored, |state| {
@@ -109,6 +118,18 @@ pub(crate) fn parse(message: &Element, relates_to: Option<Reference>) -> ParsedM
         wants_marker: message.child(ns::MARKERS, "markable").is_some(),
         is_call: message.child(ns::JINGLE_MESSAGE, "propose").is_some(),
     })
+}
+
+/// Whether an element only reports the client's state or annotates its message, so that it asks for
+/// nothing (XEP-0085, 0172, 0184, 0280, 0333, 0334 and 0359).
+fn is_notification(element: &Element) -> bool {
+    match element.namespace() {
+        ns::CARBONS | ns::CHAT_STATES | ns::MARKERS | ns::RECEIPTS | ns::STANZA_IDS => true,
+        "http://jabber.org/protocol/nick" | "urn:xmpp:hints" => true,
+        // The mark of a private message.
+        ns::MUC_USER => element.children().next().is_none(),
+        _ => false,
+    }
 }
 
 /// Chooses the message id: the origin id (XEP-0359) if there is one, otherwise a sufficiently long
@@ -300,6 +321,7 @@ pub(crate) fn stanza_error(
     let kind = match condition {
         "resource-constraint" | "remote-server-timeout" => "wait",
         "not-acceptable" | "bad-request" => "modify",
+        "forbidden" | "registration-required" => "auth",
         _ => "cancel",
     };
     let text = text.map(|text| Element::new(ns::STANZA_ERRORS, "text").with_text(text));

@@ -14,6 +14,7 @@ pub(crate) const CLIENT: &str = "jabber:client";
 pub(crate) const CLIENT_STATE: &str = "urn:xmpp:csi:0";
 pub(crate) const CORRECTIONS: &str = "urn:xmpp:message-correct:0";
 pub(crate) const DELAY: &str = "urn:xmpp:delay";
+pub(crate) const DIRECT_INVITATIONS: &str = "jabber:x:conference";
 pub(crate) const DISCO_INFO: &str = "http://jabber.org/protocol/disco#info";
 pub(crate) const DISCO_ITEMS: &str = "http://jabber.org/protocol/disco#items";
 pub(crate) const FALLBACK: &str = "urn:xmpp:fallback:0";

@@ -1,6 +1,6 @@
 //! Tests that each request of an XMPP app is either carried out or answered with an error.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use roost_client::{Accounts, Client, Credentials, SendOptions};
 use roost_test_harness::test_cluster::{Setup, TestCluster};
 use roost_test_harness::xmpp_client::{Account, XmppClient, attribute};
@@ -29,6 +29,109 @@ async fn receive(app: &mut XmppClient, text: &str) -> Result<String> {
     }
 }
 
+/// Sends each request, and checks that its response contains the expected text.
+async fn check_responses(
+    app: &mut XmppClient,
+    requests: impl IntoIterator<Item = (String, String)>,
+) -> Result<()> {
+    for (number, (request, expected)) in requests.into_iter().enumerate() {
+        let id = format!(" id='request-{number}'");
+        app.send_raw(&request.replacen(' ', &format!("{id} "), 1))
+            .await?;
+        let response = receive(app, &id).await.with_context(|| request.clone())?;
+        ensure!(response.contains(&expected), "{request} got {response}");
+    }
+    Ok(())
+}
+
+fn iq(kind: &str, to: &str, payload: &str) -> String {
+    format!("<iq type='{kind}' to='{to}'>{payload}</iq>")
+}
+
+fn admin(items: &str) -> String {
+    iq(
+        "set",
+        "ROOM",
+        &format!("<query xmlns='MUC#admin'>{items}</query>"),
+    )
+}
+
+fn owner(content: &str) -> String {
+    iq(
+        "set",
+        "ROOM",
+        &format!("<query xmlns='MUC#owner'>{content}</query>"),
+    )
+}
+
+fn form(prefix: &str, fields: &[(&str, &str)]) -> String {
+    let field = |(name, value): &(_, _)| {
+        format!("<field var='{prefix}{name}'><value>{value}</value></field>")
+    };
+    let fields: String = fields.iter().map(field).collect();
+    format!("<x xmlns='jabber:x:data' type='submit'>{fields}</x>")
+}
+
+fn configure(fields: &[(&str, &str)]) -> String {
+    owner(&form("muc#roomconfig_", fields))
+}
+
+fn message(kind: &str, to: &str, content: &str) -> String {
+    format!("<message type='{kind}' to='{to}'>{content}</message>")
+}
+
+/// Returns requests of the room's owner that Roost does not carry out, with their error conditions.
+/// `ANN@` stands for her JID, and `ANN` for her nickname.
+#[rustfmt::skip]
+fn rejected_requests() -> Vec<(&'static str, String)> {
+    const UNSUPPORTED: &str = "feature-not-implemented";
+    let to_room = |it| message("normal", "ROOM", &format!("<x xmlns='MUC#user'>{it}</x>"));
+    vec![
+        (UNSUPPORTED, admin("<item jid='BOB@' affiliation='outcast'/>")),
+        (UNSUPPORTED, admin("<item nick='BOB' role='none'/><item nick='ANN' role='visitor'/>")),
+        (UNSUPPORTED, admin("<item nick='BOB' role='moderator'/>")),
+        ("item-not-found", admin("<item nick='CAROL' role='none'/>")),
+        ("item-not-found", admin("<item jid='+15550009@localhost' affiliation='member'/>")),
+        ("not-acceptable", admin("<item jid='ROOM' affiliation='member'/>")),
+        ("not-acceptable", admin("<item jid='BOB@' nick='Bobby' affiliation='member'/>")),
+        ("conflict", admin("<item jid='ANN@' affiliation='admin'/>")),
+        ("bad-request", admin("<item jid='BOB@' affiliation='king'/>")),
+        ("bad-request", admin("<item jid='BOB@'/>")),
+        ("bad-request", admin(&"<item nick='BOB' role='none'/>".repeat(2))),
+        ("bad-request", admin("")),
+        ("bad-request", iq("get", "ROOM", "<query xmlns='MUC#admin'><item/></query>")),
+        (UNSUPPORTED, owner("<destroy/>")),
+        ("not-acceptable", configure(&[("roomname", "Tea"), ("roomsecret", "secret")])),
+        ("not-acceptable", configure(&[("membersonly", "0")])),
+        ("not-acceptable", configure(&[("moderatedroom", "maybe")])),
+        ("not-acceptable", configure(&[("roomname", "")])),
+        (UNSUPPORTED, message("groupchat", "ROOM", "<subject>Tea</subject>")),
+        ("bad-request", message("groupchat", "ROOM/BOB", "<body>Only for you</body>")),
+        ("item-not-found", message("chat", "ROOM/?", "<body>Hello</body>")),
+        ("item-not-found", to_room("<invite to='BOB@'/><invite to='+15550009@localhost'/>")),
+        (UNSUPPORTED, to_room("<decline to='BOB@'/>")),
+        (UNSUPPORTED, message("chat", "BOB@", "<attention xmlns='urn:xmpp:attention:0'/>")),
+        ("not-acceptable", "<presence to='ROOM/Annie'/>".into()),
+        ("not-acceptable", "<presence to='other@groups.localhost/ANN'/>".into()),
+        ("bad-request", "<presence to='ROOM' type='subscribe'/>".into()),
+        ("remote-server-not-found", "<presence to='a@b.test/c'><x xmlns='MUC'/></presence>".into()),
+        (UNSUPPORTED, "<presence to='BOB@'/>".into()),
+    ]
+}
+
+/// Returns requests that Roost carries out, each with a part of its response.
+#[rustfmt::skip]
+fn accepted_requests() -> Vec<(&'static str, String)> {
+    const RESULT: &str = "type='result'";
+    let moderators = "<query xmlns='MUC#admin'><item role='moderator'/></query>";
+    vec![
+        ("nick='ANN'", iq("get", "ROOM", moderators)),
+        (RESULT, configure(&[])),
+        (RESULT, configure(&[("roomname", "Tea"), ("membersonly", "true"), ("publicroom", "0")])),
+        (RESULT, admin("<item nick='BOB' role='none'/><item jid='CAROL@' affiliation='member'/>")),
+    ]
+}
+
 /// Joins the room once the app has been invited to it.
 async fn join(app: &mut XmppClient, room: &str) -> Result<()> {
     let invitation = receive(app, "<invite ").await?;
@@ -41,6 +144,7 @@ async fn join(app: &mut XmppClient, room: &str) -> Result<()> {
 }
 
 /// Ann creates a group while her app and Bob's are online. Both apps learn of the room and join it.
+/// Ann calls Bob, sends requests that must fail without effect, and then replaces Bob with Carol.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn request_is_carried_out_or_gets_an_error() -> Result<()> {
@@ -71,6 +175,36 @@ async fn request_is_carried_out_or_gets_an_error() -> Result<()> {
     );
 
     check_call(&mut ann, &mut bob).await?;
+    let fill = |text: &str| {
+        let text = text.replace("ROOM", &room).replace("MUC", MUC);
+        let users = [("ANN", ANN), ("BOB", BOB), ("CAROL", CAROL)].into_iter();
+        users.fold(text, |text, (name, user)| {
+            let text = text.replace(&format!("{name}@"), &format!("{user}@localhost"));
+            text.replace(name, &user[1..])
+        })
+    };
+    let kick_owner = fill(&admin("<item nick='ANN' role='none'/>"));
+    check_responses(&mut bob, [(kick_owner, "<forbidden ".to_owned())]).await?;
+    let before = account.group(&group).await?;
+    let rejected = rejected_requests().into_iter();
+    let rejected = rejected.map(|(condition, request)| (fill(&request), format!("<{condition} ")));
+    check_responses(&mut ann, rejected).await?;
+    let after = account.group(&group).await?;
+    ensure!(
+        (&after.name, &after.members) == (&before.name, &before.members),
+        "{after:?}"
+    );
+
+    let accepted = accepted_requests().into_iter();
+    check_responses(
+        &mut ann,
+        accepted.map(|(text, request)| (fill(&request), fill(text))),
+    )
+    .await?;
+    let after = account.group(&group).await?;
+    let members = after.members.iter().map(|member| &*member.user);
+    ensure!(after.name == "Tea" && members.eq([ANN, CAROL]), "{after:?}");
+    receive(&mut bob, "<status code='321'/><status code='110'/>").await?;
     cluster.finish().await
 }
 

@@ -11,6 +11,7 @@ use roost_state::shard::{MESSAGE_IDS_TOPIC, PENDING_RECEIPTS_TOPIC};
 use tokio::time::timeout;
 
 use super::{Outcome, Stream, close_reason};
+use crate::addressing::{self, PresenceRequest};
 use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::xml::Element;
@@ -29,36 +30,29 @@ const FETCH_CONCURRENCY: usize = 4;
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Stream {
-    /// Handles a presence stanza from the client: an availability update or a subscription change.
+    /// Handles a presence stanza from the client.
     pub(super) async fn handle_presence(
         &mut self,
         transport: &mut impl Transport,
         stanza: Element,
     ) -> Result<(), CloseReason> {
-        let to = stanza.attribute("to");
-        let kind = stanza.attribute("type");
-        if let Some(group) = to.and_then(|to| self.parse_room_jid(to)) {
-            match kind {
-                Some("unavailable") => self.leave_room(transport, &group),
-                _ => self.join_room(stanza),
+        match addressing::parse_presence(&self.xmpp, &stanza) {
+            Ok(PresenceRequest::Broadcast { is_online }) => {
+                self.broadcast_presence(transport, &stanza, is_online)
+                    .await?;
             }
-            return Ok(());
+            Ok(PresenceRequest::Subscribe(action)) => self.subscribe(stanza, action),
+            Ok(PresenceRequest::Join) => self.join_room(stanza),
+            Ok(PresenceRequest::Update(group)) => {
+                self.update_room_presence(transport, stanza, group).await?;
+            }
+            Ok(PresenceRequest::Leave(group)) => self.leave_room(transport, &group),
+            Err(failure) => self.reject(transport, &stanza, failure),
         }
-        let action = match kind {
-            Some("subscribe") => Subscription::Subscribe,
-            Some("subscribed") => Subscription::Subscribed,
-            Some("unsubscribe") => Subscription::Unsubscribe,
-            Some("unsubscribed") => Subscription::Unsubscribed,
-            None | Some("unavailable") if to.is_none() => {
-                return self
-                    .broadcast_presence(transport, &stanza, kind.is_none())
-                    .await;
-            }
-            _ => {
-                self.track_stanza(async { Outcome::Done });
-                return Ok(());
-            }
-        };
+        Ok(())
+    }
+
+    fn subscribe(&mut self, stanza: Element, action: Subscription) {
         let xmpp = Arc::clone(&self.xmpp);
         let caller = self.identity.clone();
         let full_jid = self.inbox.full_jid.clone();
@@ -69,7 +63,6 @@ impl Stream {
                 Err(failure) => Outcome::error(&stanza, &full_jid, failure),
             }
         });
-        Ok(())
     }
 
     /// Notifies other users that the user is online or offline.

@@ -11,95 +11,15 @@ use uuid::Uuid;
 
 use super::sends::rejection_condition;
 use super::{Outcome, Stream};
+use crate::context::Failure;
 use crate::group_sequencer::RoomState;
-use crate::message_translation::{Outgoing, ParsedMessage};
+use crate::message_translation::Outgoing;
 use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::xml::Element;
-use crate::{context, message_translation, muc, ns, replies_and_edits};
+use crate::{message_translation, muc, replies_and_edits};
 
 impl Stream {
-    /// Handles a message addressed to the room itself.
-    pub(super) async fn handle_groupchat(
-        &mut self,
-        transport: &mut impl Transport,
-        stanza: &Element,
-        group: &UserId,
-    ) -> Result<(), CloseReason> {
-        let has_body = stanza.child(ns::CLIENT, "body").is_some();
-        if let Some(subject) = stanza.child(ns::CLIENT, "subject").filter(|_| !has_body) {
-            let change = ChangeGroupRequest {
-                name: subject.text(),
-                ..ChangeGroupRequest::default()
-            };
-            self.change_room(stanza, group, change);
-            return Ok(());
-        }
-        match self.parse_message(transport, stanza, group).await? {
-            ParsedMessage::Message(outgoing) => {
-                return self.send_to_group(stanza, group, outgoing).await;
-            }
-            ParsedMessage::Displayed(id) => {
-                if let Some(position) = self.inbox.find_message_to_mark_read(group.as_str(), &id) {
-                    self.receipts.mark_read(position);
-                }
-            }
-            ParsedMessage::Typing(_) | ParsedMessage::Ignored => {}
-        }
-        self.track_stanza(async { Outcome::Done });
-        Ok(())
-    }
-
-    /// Handles an invitation (XEP-0045, section 7.8.2) or a private message to a member, which is
-    /// delivered as a direct message.
-    pub(super) async fn handle_invite_or_private(
-        &mut self,
-        transport: &mut impl Transport,
-        stanza: &Element,
-        group: &UserId,
-    ) -> Result<(), CloseReason> {
-        let muc_user = stanza.child(ns::MUC_USER, "x");
-        if let Some(invitee) = muc_user.and_then(|muc_user| muc_user.child(ns::MUC_USER, "invite"))
-        {
-            match self
-                .xmpp
-                .parse_jid(invitee.attribute("to").unwrap_or_default())
-            {
-                Ok(invitee) => {
-                    let change = ChangeGroupRequest {
-                        add: vec![invitee.to_string()],
-                        ..ChangeGroupRequest::default()
-                    };
-                    self.change_room(stanza, group, change);
-                }
-                Err(condition) => self.reject(transport, stanza, condition),
-            }
-            return Ok(());
-        }
-        let member = stanza.attribute("to").and_then(|to| to.split_once('/'));
-        let member = member.and_then(|(_, nickname)| context::member_from_nickname(nickname));
-        if let Some(member) = member
-            && let ParsedMessage::Message(outgoing) =
-                self.parse_message(transport, stanza, &member).await?
-        {
-            return self.send_to_user(&member, outgoing).await;
-        }
-        self.reject(transport, stanza, "bad-request");
-        Ok(())
-    }
-
-    fn reject(
-        &mut self,
-        transport: &mut impl Transport,
-        stanza: &Element,
-        condition: &'static str,
-    ) {
-        let error =
-            message_translation::stanza_error(stanza, &self.inbox.full_jid, condition, None);
-        self.send_stanza(transport, error);
-        self.track_stanza(async { Outcome::Done });
-    }
-
     /// Parses a moderator's retraction request (XEP-0425) into the group and the deletion to send.
     /// Returns `None` for any other iq.
     pub(super) fn parse_moderation(&self, iq: &Element) -> Option<(UserId, Outgoing)> {
@@ -177,12 +97,16 @@ impl Stream {
         }
     }
 
-    fn change_room(&mut self, stanza: &Element, group: &UserId, change: ChangeGroupRequest) {
+    /// Adds the invited users to the group.
+    pub(super) fn invite(&mut self, stanza: &Element, group: UserId, users: Vec<String>) {
         let xmpp = Arc::clone(&self.xmpp);
         let caller = self.identity.clone();
         let stanza = stanza.clone();
-        let group = group.clone();
         let full_jid = self.inbox.full_jid.clone();
+        let change = ChangeGroupRequest {
+            add: users,
+            ..ChangeGroupRequest::default()
+        };
         self.track_stanza(async move {
             match muc::change_group(&xmpp, &caller, &group, change).await {
                 Ok(()) => Outcome::Done,
@@ -191,11 +115,8 @@ impl Stream {
         });
     }
 
-    /// Joins a room. Presence updates in a room that the client has already joined are ignored.
+    /// Joins a room.
     pub(super) fn join_room(&mut self, stanza: Element) {
-        if stanza.child(ns::MUC, "x").is_none() {
-            return self.track_stanza(async { Outcome::Done });
-        }
         let xmpp = Arc::clone(&self.xmpp);
         let caller = self.identity.clone();
         let full_jid = self.inbox.full_jid.clone();
@@ -205,6 +126,47 @@ impl Stream {
                 Err(failure) => Outcome::error(&stanza, &full_jid, failure),
             }
         });
+    }
+
+    /// Handles a change of nickname or status in a room. Neither is supported, but apps send their
+    /// status unprompted and take an error for a lost room, so that is answered with the unchanged
+    /// presence.
+    pub(super) async fn update_room_presence(
+        &mut self,
+        transport: &mut impl Transport,
+        stanza: Element,
+        group: UserId,
+    ) -> Result<(), CloseReason> {
+        if !self.is_in_room(&group) {
+            // The join may still be pending.
+            self.drain_pending(transport).await?;
+        }
+        let occupant = self
+            .xmpp
+            .occupant_jid(group.as_str(), self.identity.user.as_str());
+        if !self.is_in_room(&group) {
+            self.reject(transport, &stanza, not_in_room());
+        } else if stanza.attribute("to") != Some(&occupant) {
+            let reason = muc::FIXED_NICKNAME.to_owned();
+            self.reject(transport, &stanza, ("not-acceptable", reason));
+        } else {
+            let xmpp = Arc::clone(&self.xmpp);
+            let caller = self.identity.clone();
+            let full_jid = self.inbox.full_jid.clone();
+            self.cluster_requests += 1;
+            self.track_stanza(async move {
+                let presence = muc::own_presence(&xmpp, &caller, &group, &full_jid).await;
+                Outcome::ClusterResponse(presence.unwrap_or_else(|(condition, reason)| {
+                    vec![message_translation::stanza_error(
+                        &stanza,
+                        &full_jid,
+                        condition,
+                        Some(&reason),
+                    )]
+                }))
+            });
+        }
+        Ok(())
     }
 
     /// Leaves a room. The user remains a member of the group.
@@ -227,4 +189,9 @@ impl Stream {
     pub(super) fn is_in_room(&self, group: &UserId) -> bool {
         self.inbox.groups.room_state(group.as_str()) == Some(RoomState::Joined)
     }
+}
+
+/// Returns the error for a request that only an occupant may send (XEP-0410, section 3.2).
+pub(super) fn not_in_room() -> Failure {
+    ("not-acceptable", "you are not in this room".to_owned())
 }

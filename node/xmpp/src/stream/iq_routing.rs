@@ -99,7 +99,7 @@ impl Stream {
                     message_translation::stanza_error(&iq, &full_jid, condition, Some(&reason))
                 }
             };
-            Outcome::ClusterResponse(response)
+            Outcome::ClusterResponse(vec![response])
         });
     }
 

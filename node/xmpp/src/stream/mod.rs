@@ -132,8 +132,8 @@ enum Outcome {
     Sent(Envelope, SentMessage, Result<SendResult, Error>),
     /// Stanzas to send to the client.
     Respond(Vec<Element>),
-    /// The cluster's response to an iq request.
-    ClusterResponse(Element),
+    /// The response to a request that counts toward [`CLUSTER_REQUESTS_MAX`].
+    ClusterResponse(Vec<Element>),
     /// An iq request could not be forwarded to its device.
     NotForwarded(forwarded_iqs::Request),
     /// The cluster's response to a group message, which is echoed to the client. The element is the
@@ -402,6 +402,11 @@ impl Stream {
     ) -> Result<(), CloseReason> {
         element.map_attribute("to", normalize_jid);
         match (element.namespace(), element.name()) {
+            // An error is never answered (RFC 6120, section 8.3.1).
+            (ns::CLIENT, "message" | "presence") if element.attribute("type") == Some("error") => {
+                self.track_stanza(async { Outcome::Done });
+                Ok(())
+            }
             (ns::CLIENT, "message") => self.handle_message(transport, &element).await,
             (ns::CLIENT, "iq") => match self.parse_moderation(&element) {
                 Some((group, deletion)) => self.send_to_group(&element, &group, deletion).await,
@@ -427,24 +432,26 @@ impl Stream {
         }
     }
 
+    /// Responds to a stanza with an error, and counts it as handled.
+    fn reject(&mut self, transport: &mut impl Transport, stanza: &Element, failure: Failure) {
+        let (condition, reason) = failure;
+        let full_jid = &self.inbox.full_jid;
+        let error = message_translation::stanza_error(stanza, full_jid, condition, Some(&reason));
+        self.send_stanza(transport, error);
+        self.track_stanza(async { Outcome::Done });
+    }
+
     /// Rejects a stanza that is too large to parse. The client stays connected.
     fn reject_oversized(&mut self, transport: &mut impl Transport, stanza: &Element) {
         if stanza.namespace() != ns::CLIENT {
             return;
         }
-        if !matches!(stanza.attribute("type"), Some("error" | "result")) {
-            let bytes_max = self.xmpp.stanza_bytes_max();
-            let reason = format!("stanza exceeds the limit of {bytes_max} bytes");
-            let full_jid = &self.inbox.full_jid;
-            let error = message_translation::stanza_error(
-                stanza,
-                full_jid,
-                "not-acceptable",
-                Some(&reason),
-            );
-            self.send_stanza(transport, error);
+        if matches!(stanza.attribute("type"), Some("error" | "result")) {
+            return self.track_stanza(async { Outcome::Done });
         }
-        self.track_stanza(async { Outcome::Done });
+        let bytes_max = self.xmpp.stanza_bytes_max();
+        let reason = format!("stanza exceeds the limit of {bytes_max} bytes");
+        self.reject(transport, stanza, ("not-acceptable", reason));
     }
 
     /// Tracks a stanza, which is counted as handled once it and all earlier stanzas have completed.
@@ -496,9 +503,9 @@ impl Stream {
                 stanzas
             }
             Outcome::Respond(stanzas) => stanzas,
-            Outcome::ClusterResponse(response) => {
+            Outcome::ClusterResponse(stanzas) => {
                 self.cluster_requests -= 1;
-                vec![response]
+                stanzas
             }
             Outcome::NotForwarded(request) => {
                 let request = self.forwarded_iqs.take(&request);

@@ -11,6 +11,7 @@ use roost_proto::v1::{Envelope, Relation};
 use roost_state::shard::{MESSAGE_IDS_TOPIC, PENDING_RECEIPTS_TOPIC};
 
 use super::{Outcome, Stream, close_reason};
+use crate::addressing::{self, MessageRequest};
 use crate::message_translation::{Outgoing, ParsedMessage};
 use crate::receipt_tracker::{SentMessage, StatusUpdate};
 use crate::stream_error::CloseReason;
@@ -28,47 +29,42 @@ impl Stream {
         transport: &mut impl Transport,
         stanza: &Element,
     ) -> Result<(), CloseReason> {
-        let to = match stanza.attribute("to") {
-            Some(to) => self.xmpp.parse_jid(to),
-            None => Ok(self.identity.user.clone()),
-        };
-        let error_condition = match (to, stanza.attribute("type")) {
-            (_, Some("error")) => None,
-            (Err(condition), _) => Some(condition),
-            (Ok(group), kind) if UserId::is_group(group.as_str()) => {
-                return match kind {
-                    Some("groupchat") => self.handle_groupchat(transport, stanza, &group).await,
-                    _ => {
-                        self.handle_invite_or_private(transport, stanza, &group)
-                            .await
-                    }
-                };
+        let to = match addressing::parse_message(&self.xmpp, &self.identity.user, stanza) {
+            Ok(MessageRequest::Send(to)) => to,
+            Ok(MessageRequest::Invite(group, users)) => {
+                self.invite(stanza, group, users);
+                return Ok(());
             }
-            (Ok(_), Some("groupchat")) => Some("service-unavailable"),
-            (Ok(to), _) => match self.parse_message(transport, stanza, &to).await? {
-                ParsedMessage::Message(message) => return self.send_to_user(&to, message).await,
-                ParsedMessage::Displayed(id) => {
-                    if !self.inbox.message_ids.is_note_loaded() {
-                        // The marker may refer to a message from a previous stream.
-                        self.drain_pending(transport).await?;
-                    }
-                    if let Some(position) = self.inbox.find_message_to_mark_read(to.as_str(), &id) {
-                        self.receipts.mark_read(position);
-                    }
-                    None
-                }
-                ParsedMessage::Typing(typing) => {
-                    let result = self.client.set_typing(to.as_str(), typing).await;
-                    result.map_err(|error| close_reason(&error))?;
-                    None
-                }
-                ParsedMessage::Ignored => None,
-            },
+            Err(failure) => {
+                self.reject(transport, stanza, failure);
+                return Ok(());
+            }
         };
-        if let Some(condition) = error_condition {
-            let response =
-                message_translation::stanza_error(stanza, &self.inbox.full_jid, condition, None);
-            self.send_stanza(transport, response);
+        let is_group = UserId::is_group(to.as_str());
+        match self.parse_message(transport, stanza, &to).await? {
+            ParsedMessage::Message(message) if is_group => {
+                return self.send_to_group(stanza, &to, message).await;
+            }
+            ParsedMessage::Message(message) => return self.send_to_user(&to, message).await,
+            ParsedMessage::Displayed(id) => {
+                if !self.inbox.message_ids.is_note_loaded() {
+                    // The marker may refer to a message from a previous stream.
+                    self.drain_pending(transport).await?;
+                }
+                if let Some(position) = self.inbox.find_message_to_mark_read(to.as_str(), &id) {
+                    self.receipts.mark_read(position);
+                }
+            }
+            ParsedMessage::Typing(typing) if !is_group => {
+                let result = self.client.set_typing(to.as_str(), typing).await;
+                result.map_err(|error| close_reason(&error))?;
+            }
+            ParsedMessage::Typing(_) | ParsedMessage::Ignored => {}
+            ParsedMessage::Unsupported => {
+                let reason = "the message has no content that the server forwards".to_owned();
+                self.reject(transport, stanza, ("feature-not-implemented", reason));
+                return Ok(());
+            }
         }
         self.track_stanza(async { Outcome::Done });
         Ok(())
@@ -76,7 +72,7 @@ impl Stream {
 
     /// Parses a message to a user or group, resolving the earlier message that it refers to and the
     /// file that it links to.
-    pub(super) async fn parse_message(
+    async fn parse_message(
         &mut self,
         transport: &mut impl Transport,
         stanza: &Element,
@@ -104,11 +100,7 @@ impl Stream {
         })
     }
 
-    pub(super) async fn send_to_user(
-        &mut self,
-        to: &UserId,
-        outgoing: Outgoing,
-    ) -> Result<(), CloseReason> {
+    async fn send_to_user(&mut self, to: &UserId, outgoing: Outgoing) -> Result<(), CloseReason> {
         let message = SentMessage {
             to: to.to_string(),
             stanza_id: outgoing.stanza_id.clone(),

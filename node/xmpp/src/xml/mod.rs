@@ -111,6 +111,12 @@ impl Element {
         self.children().find(|child| child.is(namespace, name))
     }
 
+    /// Returns the element's child if it has exactly one.
+    pub(crate) fn only_child(&self) -> Option<&Self> {
+        let mut children = self.children();
+        children.next().filter(|_| children.next().is_none())
+    }
+
     /// Applies `map` to the value of an attribute, if it is present.
     pub(crate) fn map_attribute(&mut self, name: &str, map: fn(&str) -> String) {
         let mut attributes = self.attributes.iter_mut();

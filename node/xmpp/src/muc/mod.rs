@@ -5,33 +5,40 @@
 //! is their phone number. Only members may join. A client discovers its rooms through its bookmarks
 //! (XEP-0402), or else through invitations.
 
+mod administration;
+
+use std::time::Duration;
+
 use roost_base::ids::UserId;
 use roost_messaging::accounts::Identity;
 use roost_proto::accounts::{Avatar, ChangeGroupRequest, CreateGroupRequest, Group};
 use roost_proto::peer::PublishedItem;
 use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
-use roost_state::shard::NAMES_MAX;
 
-use crate::context::{Failure, Xmpp, accounts, nickname, resolve_user, to_failure};
+use self::administration::{NAME_FIELD, member_change, settings_change, settings_form};
+use crate::context::{Failure, Xmpp, accounts, fail, nickname, resolve_user, to_failure};
 use crate::vcard::{parse_vcard, to_vcard};
 use crate::xml::Element;
 use crate::{context, data_forms, ns};
 
-const NAME_FIELD: &str = "muc#roomconfig_roomname";
-const MODERATED_FIELD: &str = "muc#roomconfig_moderatedroom";
+/// Reason for rejecting any other nickname.
+pub(crate) const FIXED_NICKNAME: &str = "a member's nickname is always their phone number";
+
+/// Delays between polls while waiting for added users to join. They add up to 5 s.
+const JOIN_POLL_DELAYS_MS: [u64; 5] = [40, 160, 600, 1_400, 2_800];
 
 /// An IQ request to a room.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RoomRequest {
     /// Gets the room's information (XEP-0045, section 6.4).
     Info,
-    /// Lists the members with this affiliation (section 9.5).
-    Members(String),
-    /// Sets the affiliations of these users (sections 9 and 10).
-    SetMembers(Vec<(String, String)>),
+    /// Lists the members that have this item's affiliation or role (sections 8.5 and 9.5).
+    Members(Element),
+    /// Changes roles and affiliations (sections 8 to 10).
+    SetMembers(Element),
     /// Gets the room's configuration form (section 10.2).
     Settings,
-    SetSettings(Vec<(String, String)>),
+    SetSettings(Element),
     /// Gets the room's avatar (XEP-0054).
     VCard,
     SetVCard(Element),
@@ -39,33 +46,14 @@ pub(crate) enum RoomRequest {
 
 /// Parses an IQ request to a room.
 pub(crate) fn parse(payload: &Element, kind: &str) -> Option<RoomRequest> {
-    let items = || {
-        payload
-            .children()
-            .filter(|item| item.is(ns::MUC_ADMIN, "item"))
-    };
-    let text = |item: &Element, name| item.attribute(name).unwrap_or_default().to_owned();
     Some(match (kind, payload.namespace(), payload.name()) {
         ("get", ns::DISCO_INFO, "query") if payload.attribute("node").is_none() => {
             RoomRequest::Info
         }
-        ("get", ns::MUC_ADMIN, "query") => {
-            RoomRequest::Members(text(items().next()?, "affiliation"))
-        }
-        ("set", ns::MUC_ADMIN, "query") => {
-            let affiliations = items().map(|item| (text(item, "jid"), text(item, "affiliation")));
-            RoomRequest::SetMembers(affiliations.collect())
-        }
+        ("get", ns::MUC_ADMIN, "query") => RoomRequest::Members(payload.only_child()?.clone()),
+        ("set", ns::MUC_ADMIN, "query") => RoomRequest::SetMembers(payload.clone()),
         ("get", ns::MUC_OWNER, "query") => RoomRequest::Settings,
-        ("set", ns::MUC_OWNER, "query") => {
-            let form = payload.child(ns::FORMS, "x")?;
-            let fields = data_forms::fields(form);
-            RoomRequest::SetSettings(
-                fields
-                    .map(|(name, value)| (name.to_owned(), value))
-                    .collect(),
-            )
-        }
+        ("set", ns::MUC_OWNER, "query") => RoomRequest::SetSettings(payload.clone()),
         ("get", ns::VCARD, "vCard") => RoomRequest::VCard,
         ("set", ns::VCARD, "vCard") => RoomRequest::SetVCard(payload.clone()),
         _ => return None,
@@ -87,14 +75,7 @@ pub(crate) async fn handle(
     let change = match request {
         RoomRequest::Info => return Ok(Some(room_info(&existing))),
         RoomRequest::Settings => return Ok(Some(settings_form(&existing))),
-        RoomRequest::Members(affiliation) => {
-            let members = existing.members.iter().filter(|member| {
-                !member.is_invited && role_to_affiliation(member.role()) == affiliation
-            });
-            let items = members.map(|member| member_item(xmpp, ns::MUC_ADMIN, &existing, member));
-            let list = Element::new(ns::MUC_ADMIN, "query").with_children(items);
-            return Ok(Some(list));
-        }
+        RoomRequest::Members(item) => return member_list(xmpp, &existing, &item).map(Some),
         RoomRequest::VCard => {
             let profile = accounts.get_profile(caller, group.as_str()).await;
             return Ok(Some(to_vcard(&profile.map_err(to_failure)?)));
@@ -102,6 +83,7 @@ pub(crate) async fn handle(
         RoomRequest::SetVCard(vcard) => {
             let profile = parse_vcard(&vcard)?;
             ChangeGroupRequest {
+                name: profile.name,
                 avatar: Some(Avatar {
                     avatar: profile.avatar,
                     avatar_type: profile.avatar_type,
@@ -109,29 +91,15 @@ pub(crate) async fn handle(
                 ..ChangeGroupRequest::default()
             }
         }
-        RoomRequest::SetMembers(affiliations) => {
-            affiliation_change(xmpp, &existing, &affiliations)?
-        }
-        RoomRequest::SetSettings(fields) => {
-            let value = |name| {
-                let mut fields = fields.iter();
-                fields
-                    .find(|(existing, _)| existing == name)
-                    .map(|(_, field_value)| field_value)
-            };
-            ChangeGroupRequest {
-                name: value(NAME_FIELD).cloned().unwrap_or_default(),
-                only_admins_post: value(MODERATED_FIELD)
-                    .map(|value| value == "1" || value == "true"),
-                ..ChangeGroupRequest::default()
-            }
-        }
+        RoomRequest::SetMembers(query) => member_change(xmpp, &existing, &query)?,
+        RoomRequest::SetSettings(query) => settings_change(&existing, &query)?,
     };
     change_group(xmpp, caller, group, change).await?;
     Ok(None)
 }
 
-/// Applies a change to a group.
+/// Applies a change to a group, and waits until the users that it adds have joined. Their own shards
+/// decide that, after the group has accepted the change.
 pub(crate) async fn change_group(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -139,52 +107,47 @@ pub(crate) async fn change_group(
     change: ChangeGroupRequest,
 ) -> Result<(), Failure> {
     let accounts = accounts(xmpp)?;
+    let added = change.add.clone();
+    // A caller who leaves can no longer read the group.
+    let is_leaving = change.remove.contains(&caller.user.to_string());
     let change = ChangeGroupRequest {
         group: group.to_string(),
         ..change
     };
-    accounts
-        .change_group(caller, change)
-        .await
-        .map_err(to_failure)
-}
-
-/// Builds the change that adds or removes members or updates their roles.
-fn affiliation_change(
-    xmpp: &Xmpp,
-    group: &Group,
-    affiliations: &[(String, String)],
-) -> Result<ChangeGroupRequest, Failure> {
-    if affiliations.len() > NAMES_MAX {
-        return Err(("not-acceptable", "too many users in one request".to_owned()));
+    let result = accounts.change_group(caller, change).await;
+    if result.is_err() || added.is_empty() || is_leaving {
+        return result.map_err(to_failure);
     }
-    let mut change = ChangeGroupRequest::default();
-    for (address, affiliation) in affiliations {
-        let user = resolve_user(xmpp, address)?.to_string();
-        let member = group.members.iter().find(|member| member.user == user);
-        let role = match &affiliation[..] {
-            "owner" => GroupRole::Owner,
-            "admin" => GroupRole::Admin,
-            "member" => GroupRole::Member,
-            _ => {
-                change.remove.push(user);
-                continue;
-            }
-        };
-        match member {
-            None => change.add.push(user.clone()),
-            Some(member) if member.role() == role => continue,
+    for delay_ms in JOIN_POLL_DELAYS_MS {
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        let group = accounts.get_group(caller, group.as_str()).await;
+        let members = group.map_err(to_failure)?.members;
+        let find = |user: &String| members.iter().find(|member| member.user == *user);
+        match added.iter().map(find).collect::<Option<Vec<_>>>() {
+            None => return fail("item-not-found", "a user does not exist or cannot be added"),
+            Some(added) if added.iter().all(|member| !member.is_invited) => return Ok(()),
             Some(_) => {}
         }
-        if member.is_some() || role != GroupRole::Member {
-            change.roles.push(GroupMember {
-                user,
-                role: role.into(),
-                ..GroupMember::default()
-            });
-        }
     }
-    Ok(change)
+    fail("remote-server-timeout", "a user has not joined yet")
+}
+
+/// Lists the members that have the affiliation or the role of `item`.
+fn member_list(xmpp: &Xmpp, group: &Group, item: &Element) -> Result<Element, Failure> {
+    let (name, value) = match (item.attribute("affiliation"), item.attribute("role")) {
+        (Some(value @ ("owner" | "admin" | "member" | "outcast")), None) => ("affiliation", value),
+        (None, Some(value @ ("moderator" | "participant" | "visitor"))) => ("role", value),
+        _ => {
+            return fail(
+                "bad-request",
+                "the item must have either a role or an affiliation",
+            );
+        }
+    };
+    let members = group.members.iter().filter(|member| !member.is_invited);
+    let items = members.map(|member| member_item(xmpp, ns::MUC_ADMIN, group, member));
+    let items = items.filter(|item| item.attribute(name) == Some(value));
+    Ok(Element::new(ns::MUC_ADMIN, "query").with_children(items))
 }
 
 /// Joins a room, creating it if it does not exist (XEP-0045, sections 7.2 and 10.1). Returns the
@@ -203,7 +166,7 @@ pub(crate) async fn join(
         Err(error) if error.code() == Code::NotFound => {
             let request = CreateGroupRequest {
                 group: group.to_string(),
-                name: local_part(&group).to_owned(),
+                name: local_part(group.as_str()).to_owned(),
                 members: Vec::new(),
             };
             let new_group = accounts.create_group(caller, request).await;
@@ -243,6 +206,23 @@ pub(crate) async fn join(
         .with_child(Element::new(ns::CLIENT, "subject"));
     stanzas.push(subject);
     Ok((group, group_state.newest_seq, stanzas))
+}
+
+/// Returns the client's own presence in a room. It never has a status, because occupants are members
+/// rather than connected clients.
+pub(crate) async fn own_presence(
+    xmpp: &Xmpp,
+    caller: &Identity,
+    group: &UserId,
+    full_jid: &str,
+) -> Result<Vec<Element>, Failure> {
+    let group = accounts(xmpp)?.get_group(caller, group.as_str()).await;
+    let group = group.map_err(to_failure)?;
+    let members = group.members.iter();
+    let own = members.filter(|member| member.user == caller.user.as_str());
+    Ok(own
+        .map(|it| occupant_presence(xmpp, &group, it, full_jid, &[SELF_PRESENCE]))
+        .collect())
 }
 
 /// Status code that marks the client's own presence.
@@ -407,16 +387,6 @@ fn feature(name: &str) -> Element {
     Element::new(ns::DISCO_INFO, "feature").with("var", name)
 }
 
-fn settings_form(group: &Group) -> Element {
-    let moderated = if group.only_admins_post { "1" } else { "0" };
-    let fields = [
-        ("FORM_TYPE", "http://jabber.org/protocol/muc#roomconfig"),
-        (NAME_FIELD, &*group.name),
-        (MODERATED_FIELD, moderated),
-    ];
-    Element::new(ns::MUC_OWNER, "query").with_child(data_forms::form("form", fields))
-}
-
 /// Builds a member's presence stanza.
 fn occupant_presence(
     xmpp: &Xmpp,
@@ -452,16 +422,19 @@ fn member_item(
     group: &Group,
     member: &GroupMember,
 ) -> Element {
-    let role = match member.role() {
+    Element::new(namespace, "item")
+        .with("affiliation", role_to_affiliation(member.role()))
+        .with("role", occupant_role(group, member))
+        .with("jid", xmpp.bare_jid(&member.user))
+        .with("nick", nickname(&member.user))
+}
+
+fn occupant_role(group: &Group, member: &GroupMember) -> &'static str {
+    match member.role() {
         GroupRole::Owner | GroupRole::Admin => "moderator",
         _ if group.only_admins_post => "visitor",
         _ => "participant",
-    };
-    Element::new(namespace, "item")
-        .with("affiliation", role_to_affiliation(member.role()))
-        .with("role", role)
-        .with("jid", xmpp.bare_jid(&member.user))
-        .with("nick", nickname(&member.user))
+    }
 }
 
 fn role_to_affiliation(role: GroupRole) -> &'static str {
@@ -473,8 +446,8 @@ fn role_to_affiliation(role: GroupRole) -> &'static str {
 }
 
 /// Returns the group's id without its prefix, as used in the room's JID.
-fn local_part(group: &UserId) -> &str {
-    let name = group.as_str();
-    name.strip_prefix(roost_base::ids::GROUP_PREFIX)
-        .unwrap_or(name)
+fn local_part(group: &str) -> &str {
+    group
+        .strip_prefix(roost_base::ids::GROUP_PREFIX)
+        .unwrap_or(group)
 }
