@@ -88,90 +88,66 @@ pub(crate) fn parse(
     target: IqTarget<'_>,
     own_jid: &str,
 ) -> Option<IqAction> {
-    let namespace = payload.namespace();
-    let name = payload.name();
-    match target {
-        IqTarget::Room(address) => {
-            let request = muc::parse(payload, kind)?;
-            let request = ClusterRequest::Room(address.to_owned(), request);
-            return Some(IqAction::Cluster(request));
-        }
-        IqTarget::MucService => {
-            return match (kind, namespace) {
-                ("get", ns::DISCO_INFO) => Some(IqAction::Respond(Some(muc::service_info()))),
-                ("get", ns::DISCO_ITEMS) => Some(IqAction::Cluster(ClusterRequest::ListRooms)),
-                _ => None,
-            };
-        }
-        IqTarget::UploadService(bytes_max) => {
-            return match (kind, namespace) {
-                ("get", ns::DISCO_INFO) => Some(IqAction::Respond(Some(
-                    http_upload::service_info(bytes_max),
-                ))),
-                ("get", ns::UPLOAD) => Some(IqAction::Cluster(ClusterRequest::UploadSlot(
-                    payload.clone(),
-                ))),
-                _ => None,
-            };
-        }
-        IqTarget::Server(_) | IqTarget::OwnAccount | IqTarget::OtherAccount(_) => {}
+    use IqTarget::{MucService, OtherAccount, OwnAccount, Room, Server, UploadService};
+
+    let respond = |content| IqAction::Respond(Some(content));
+    // No entity has discovery nodes, and no other request has this attribute.
+    if payload.attribute("node").is_some() {
+        return None;
     }
-    let publisher = match target {
-        IqTarget::OtherAccount(address) => address,
-        _ => own_jid,
-    };
-    if [ns::PUBSUB, ns::PUBSUB_OWNER].contains(&namespace) {
-        return pubsub::parse(payload, target == IqTarget::OwnAccount, publisher)
-            .map(pubsub_action);
-    }
-    if let IqTarget::OtherAccount(address) = target {
-        let address = address.to_owned();
-        return match (kind, namespace, name) {
-            ("get", ns::VCARD, "vCard") => Some(roster_action(RosterRequest::Profile(address))),
-            ("get", ns::LAST_ACTIVITY, "query") => {
-                Some(roster_action(RosterRequest::LastSeen(address)))
-            }
-            // The response is the same for every JID, so it does not reveal whether the account
-            // exists.
-            ("get", ns::DISCO_INFO, "query") if payload.attribute("node").is_none() => {
-                Some(IqAction::Respond(Some(disco_info(target))))
-            }
-            ("get", ns::DISCO_ITEMS, "query") => {
-                Some(pubsub_action(PubsubRequest::Topics(address)))
-            }
-            _ => None,
-        };
-    }
-    Some(match (kind, namespace, name) {
-        ("get", ns::PING, "ping") | ("set", ns::SESSION, "session") => IqAction::Respond(None),
-        ("get", ns::DISCO_INFO, "query") if payload.attribute("node").is_none() => {
-            IqAction::Respond(Some(disco_info(target)))
+    Some(match (target, kind, payload.namespace(), payload.name()) {
+        (Room(address), ..) => IqAction::Cluster(ClusterRequest::Room(
+            address.to_owned(),
+            muc::parse(payload, kind)?,
+        )),
+        (MucService, "get", ns::DISCO_INFO, "query") => respond(muc::service_info()),
+        (MucService, "get", ns::DISCO_ITEMS, "query") => {
+            IqAction::Cluster(ClusterRequest::ListRooms)
         }
-        ("get", ns::DISCO_ITEMS, "query") if target == IqTarget::OwnAccount => {
-            pubsub_action(PubsubRequest::Topics(own_jid.to_owned()))
+        (UploadService(bytes_max), "get", ns::DISCO_INFO, "query") => {
+            respond(http_upload::service_info(bytes_max))
         }
-        ("get", ns::DISCO_ITEMS, "query") => {
-            let services = match target {
-                IqTarget::Server(domains) => domains,
-                _ => &[],
-            };
-            let item =
-                |domain: &String| Element::new(ns::DISCO_ITEMS, "item").with("jid", &**domain);
-            let service_items = services.iter().map(item);
-            let items = Element::new(ns::DISCO_ITEMS, "query");
-            IqAction::Respond(Some(items.with_children(service_items)))
-        }
-        ("get", ns::UPLOAD, "request") if target != IqTarget::OwnAccount => {
+        (UploadService(_) | Server(_), "get", ns::UPLOAD, "request") => {
             IqAction::Cluster(ClusterRequest::UploadSlot(payload.clone()))
         }
-        ("set", ns::CARBONS, "enable") => IqAction::SetCarbons(true),
-        ("set", ns::CARBONS, "disable") => IqAction::SetCarbons(false),
-        ("get", ns::PRIVATE, "query") => {
-            pubsub_action(PubsubRequest::Private(payload.children().next()?.clone()))
+        (MucService | UploadService(_), ..) => return None,
+        // The response is the same for every JID, so it does not reveal whether the account exists.
+        (_, "get", ns::DISCO_INFO, "query") => respond(disco_info(target)),
+        (Server(domains), "get", ns::DISCO_ITEMS, "query") => {
+            let item = |domain| Element::new(ns::DISCO_ITEMS, "item").with("jid", domain);
+            respond(Element::new(ns::DISCO_ITEMS, "query").with_children(domains.iter().map(item)))
         }
-        ("set", ns::PRIVATE, "query") => pubsub_action(PubsubRequest::SetPrivate(
-            payload.children().next()?.clone(),
-        )),
+        (OtherAccount(address), "get", ns::DISCO_ITEMS, "query") => {
+            pubsub_action(PubsubRequest::Topics(address.to_owned()))
+        }
+        (OtherAccount(address), _, ns::PUBSUB, "pubsub") => {
+            pubsub_action(pubsub::parse(payload, kind, false, address)?)
+        }
+        (OtherAccount(address), "get", ns::VCARD, "vCard") => {
+            roster_action(RosterRequest::Profile(address.to_owned()))
+        }
+        (OtherAccount(address), "get", ns::LAST_ACTIVITY, "query") => {
+            roster_action(RosterRequest::LastSeen(address.to_owned()))
+        }
+        (OtherAccount(_), ..) | (Server(_), _, ns::VCARD, _) => return None,
+        (OwnAccount, "get", ns::DISCO_ITEMS, "query") => {
+            pubsub_action(PubsubRequest::Topics(own_jid.to_owned()))
+        }
+        (OwnAccount, _, ns::PUBSUB | ns::PUBSUB_OWNER, "pubsub") => {
+            pubsub_action(pubsub::parse(payload, kind, true, own_jid)?)
+        }
+        // Some clients address the remaining requests for their account to the server.
+        (_, "get", ns::PING, "ping") | (_, "set", ns::SESSION, "session") => {
+            IqAction::Respond(None)
+        }
+        (_, "set", ns::CARBONS, "enable") => IqAction::SetCarbons(true),
+        (_, "set", ns::CARBONS, "disable") => IqAction::SetCarbons(false),
+        (_, "get", ns::PRIVATE, "query") => {
+            pubsub_action(PubsubRequest::Private(payload.only_child()?.clone()))
+        }
+        (_, "set", ns::PRIVATE, "query") => {
+            pubsub_action(PubsubRequest::SetPrivate(payload.only_child()?.clone()))
+        }
         _ => roster_action(roster_blocklist_vcard::parse(payload, kind, own_jid)?),
     })
 }

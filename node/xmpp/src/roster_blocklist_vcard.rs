@@ -10,7 +10,7 @@ use roost_proto::v1::{Contact, ContactNotice, Subscription};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::context::{Failure, Xmpp, accounts, resolve_user, to_failure};
+use crate::context::{Failure, Xmpp, accounts, fail, resolve_account, resolve_user, to_failure};
 use crate::vcard::{parse_vcard, to_vcard};
 use crate::xml::Element;
 use crate::{ns, pubsub};
@@ -20,7 +20,7 @@ use crate::{ns, pubsub};
 pub(crate) enum RosterRequest {
     /// Gets the roster, unless the client already has this version.
     Contacts(Option<String>),
-    /// Updates or removes this roster item.
+    /// Updates or removes the roster item in this query.
     SetContact(Element),
     Blocklist,
     /// Blocks or unblocks the users with these JIDs. An empty list unblocks everyone.
@@ -39,9 +39,7 @@ pub(crate) fn parse(payload: &Element, kind: &str, own_jid: &str) -> Option<Rost
         ("get", ns::ROSTER, "query") => {
             RosterRequest::Contacts(payload.attribute("ver").map(str::to_owned))
         }
-        ("set", ns::ROSTER, "query") => {
-            RosterRequest::SetContact(payload.child(ns::ROSTER, "item")?.clone())
-        }
+        ("set", ns::ROSTER, "query") => RosterRequest::SetContact(payload.clone()),
         ("get", ns::BLOCKING, "blocklist") => RosterRequest::Blocklist,
         ("set", ns::BLOCKING, "block") => RosterRequest::SetBlocked(item_jids(payload), true),
         ("set", ns::BLOCKING, "unblock") => RosterRequest::SetBlocked(item_jids(payload), false),
@@ -53,8 +51,8 @@ pub(crate) fn parse(payload: &Element, kind: &str, own_jid: &str) -> Option<Rost
 
 /// Returns the JIDs of the items in a request.
 fn item_jids(payload: &Element) -> Vec<String> {
-    let items = payload.children().filter_map(|item| item.attribute("jid"));
-    items.map(str::to_owned).collect()
+    let jid = |item: &Element| item.attribute("jid").unwrap_or_default().to_owned();
+    payload.children().map(jid).collect()
 }
 
 /// Handles a request and returns the response payload.
@@ -73,8 +71,8 @@ pub(crate) async fn handle(
                 .contacts;
             return Ok(roster_result(xmpp, &contacts, existing.as_deref()));
         }
-        RosterRequest::SetContact(item) => {
-            let contact = parse_contact(xmpp, &item)?;
+        RosterRequest::SetContact(query) => {
+            let contact = parse_contact(xmpp, &query)?;
             accounts
                 .set_contact(caller, contact)
                 .await
@@ -269,12 +267,15 @@ fn roster_item(xmpp: &Xmpp, contact: &Contact) -> Element {
     item.with_children(groups.map(|group| Element::new(ns::ROSTER, "group").with_text(&**group)))
 }
 
-fn parse_contact(xmpp: &Xmpp, item: &Element) -> Result<SetContactRequest, Failure> {
+fn parse_contact(xmpp: &Xmpp, query: &Element) -> Result<SetContactRequest, Failure> {
+    let Some(item) = query.only_child() else {
+        return fail("bad-request", "a roster set must have exactly one item");
+    };
     let groups = item
         .children()
         .filter(|child| child.is(ns::ROSTER, "group"));
     Ok(SetContactRequest {
-        user: resolve_user(xmpp, item.attribute("jid").unwrap_or_default())?.to_string(),
+        user: resolve_account(xmpp, item.attribute("jid").unwrap_or_default())?.to_string(),
         name: item.attribute("name").unwrap_or_default().to_owned(),
         groups: groups.map(Element::text).collect(),
         removed: item.attribute("subscription") == Some("remove"),
@@ -288,8 +289,14 @@ async fn set_blocked(
     addresses: &[String],
     blocked: bool,
 ) -> Result<(), Failure> {
+    // Blocking a room has no effect, but a native client may have put one on the list.
+    let resolve = if blocked {
+        resolve_account
+    } else {
+        resolve_user
+    };
     let users = addresses.iter();
-    let users = users.map(|address| resolve_user(xmpp, address).map(|user| user.to_string()));
+    let users = users.map(|address| resolve(xmpp, address).map(|user| user.to_string()));
     let mut users = users.collect::<Result<Vec<_>, _>>()?;
     match (users.is_empty(), blocked) {
         (true, true) => {

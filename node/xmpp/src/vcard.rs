@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use roost_proto::accounts::Profile;
 
-use crate::context::Failure;
+use crate::context::{Failure, fail};
 use crate::ns;
 use crate::xml::Element;
 
@@ -22,11 +22,22 @@ pub(crate) fn to_vcard(profile: &Profile) -> Element {
         .with_children(avatar)
 }
 
-/// Extracts the name and avatar from a vCard. Other fields are discarded.
+/// Extracts the name and avatar from a vCard. Fails if any other field has content.
 pub(crate) fn parse_vcard(vcard: &Element) -> Result<Profile, Failure> {
+    if let Some(field) = unsupported_field(vcard) {
+        let reason = format!("a profile has only a name and a photo, but no {field}");
+        return fail("not-acceptable", reason);
+    }
     let text = |element: &Element, name| element.child(ns::VCARD, name).map(Element::text);
     let names = ["NICKNAME", "FN"].into_iter();
     let mut names = names.filter_map(|name| text(vcard, name).filter(|name| !name.is_empty()));
+    let name = names.next().unwrap_or_default();
+    if names.any(|other| other != name) {
+        return fail(
+            "not-acceptable",
+            "the name and the nickname must be the same",
+        );
+    }
     let photo = vcard.child(ns::VCARD, "PHOTO");
     let avatar = photo
         .and_then(|photo| text(photo, "BINVAL"))
@@ -36,7 +47,7 @@ pub(crate) fn parse_vcard(vcard: &Element) -> Result<Profile, Failure> {
     let avatar = STANDARD.decode(avatar).map_err(invalid)?;
     let media_type = photo.and_then(|photo| text(photo, "TYPE"));
     Ok(Profile {
-        name: names.next().unwrap_or_default(),
+        name,
         avatar_type: if avatar.is_empty() {
             String::new()
         } else {
@@ -44,6 +55,17 @@ pub(crate) fn parse_vcard(vcard: &Element) -> Result<Profile, Failure> {
         },
         avatar: avatar.into(),
         ..Profile::default()
+    })
+}
+
+/// Returns the name of the first element with text that a profile cannot store.
+fn unsupported_field(element: &Element) -> Option<&str> {
+    const KNOWN: [&str; 6] = ["FN", "NICKNAME", "TYPE", "BINVAL", "VERSION", "PRODID"];
+    element.children().find_map(|child| {
+        let is_lost = !KNOWN.contains(&child.name()) && !child.text().trim().is_empty();
+        is_lost
+            .then(|| child.name())
+            .or_else(|| unsupported_field(child))
     })
 }
 
@@ -57,7 +79,7 @@ mod tests {
     #[test]
     fn vcard_round_trips_name_and_avatar() {
         let text = "<vCard xmlns='vcard-temp'><FN>Ann Example</FN><PHOTO><TYPE>image/png</TYPE>\
-             <BINVAL>iVBO\nRw==</BINVAL></PHOTO><URL>https://a.example</URL></vCard>";
+             <BINVAL>iVBO\nRw==</BINVAL></PHOTO><URL/></vCard>";
         let parsed = parse_vcard(&xml::parse(text, 1000).unwrap()).unwrap();
         assert_eq!(parsed.name, "Ann Example");
         assert_eq!(

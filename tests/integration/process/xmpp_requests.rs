@@ -8,6 +8,8 @@ use roost_test_harness::xmpp_client::{Account, XmppClient, attribute};
 use crate::{ANN, BOB, CAROL};
 
 const MUC: &str = "http://jabber.org/protocol/muc";
+const PING: &str = "<ping xmlns='urn:xmpp:ping'/>";
+const PUBSUB: &str = "http://jabber.org/protocol/pubsub";
 
 /// Adds an XMPP device, which has the number 2, and brings it online.
 async fn connect(cluster: &TestCluster, phone: &Credentials) -> Result<XmppClient> {
@@ -76,6 +78,26 @@ fn configure(fields: &[(&str, &str)]) -> String {
     owner(&form("muc#roomconfig_", fields))
 }
 
+/// Builds a request that changes Ann's account.
+fn own(name: &str, namespace: &str, content: &str) -> String {
+    iq(
+        "set",
+        "ANN@",
+        &format!("<{name} xmlns='{namespace}'>{content}</{name}>"),
+    )
+}
+
+fn publish(topic: &str, namespace: &str, option: (&str, &str)) -> String {
+    let item =
+        format!("<publish node='{topic}'><item><nick xmlns='{namespace}'/></item></publish>");
+    let options = form("pubsub#", &[option]);
+    own(
+        "pubsub",
+        PUBSUB,
+        &format!("{item}<publish-options>{options}</publish-options>"),
+    )
+}
+
 fn message(kind: &str, to: &str, content: &str) -> String {
     format!("<message type='{kind}' to='{to}'>{content}</message>")
 }
@@ -85,6 +107,9 @@ fn message(kind: &str, to: &str, content: &str) -> String {
 #[rustfmt::skip]
 fn rejected_requests() -> Vec<(&'static str, String)> {
     const UNSUPPORTED: &str = "feature-not-implemented";
+    const UNKNOWN: &str = "service-unavailable";
+    const INFO: &str = "<query xmlns='http://jabber.org/protocol/disco#info'/>";
+    const NICK: &str = "http://jabber.org/protocol/nick";
     let to_room = |it| message("normal", "ROOM", &format!("<x xmlns='MUC#user'>{it}</x>"));
     vec![
         (UNSUPPORTED, admin("<item jid='BOB@' affiliation='outcast'/>")),
@@ -116,6 +141,27 @@ fn rejected_requests() -> Vec<(&'static str, String)> {
         ("bad-request", "<presence to='ROOM' type='subscribe'/>".into()),
         ("remote-server-not-found", "<presence to='a@b.test/c'><x xmlns='MUC'/></presence>".into()),
         (UNSUPPORTED, "<presence to='BOB@'/>".into()),
+        ("not-acceptable", format!("<presence ><status>{}</status></presence>", "z".repeat(3_000))),
+        ("bad-request", iq("put", "localhost", PING)),
+        ("bad-request", iq("get", "localhost", &PING.repeat(2))),
+        ("remote-server-not-found", iq("get", "a@b.test", INFO)),
+        (UNKNOWN, iq("get", "BOB@/desktop", INFO)),
+        (UNKNOWN, iq("get", "BOB@/9", INFO)),
+        (UNKNOWN, iq("get", "ROOM/BOB", PING)),
+        (UNKNOWN, iq("get", "groups.localhost", &INFO.replace("/>", " node='a'/>"))),
+        (UNKNOWN, iq("set", "localhost", "<vCard xmlns='vcard-temp'/>")),
+        ("not-acceptable", own("vCard", "vcard-temp", "<ORG><ORGNAME>Tea</ORGNAME></ORG>")),
+        ("not-acceptable", own("vCard", "vcard-temp", "<FN>Ann</FN><NICKNAME>A</NICKNAME>")),
+        ("bad-request", own("query", "jabber:iq:roster", "<item jid='BOB@'/><item jid='CAROL@'/>")),
+        ("not-acceptable", own("block", "urn:xmpp:blocking", "<item jid='ROOM/BOB'/>")),
+        ("remote-server-not-found", own("unblock", "urn:xmpp:blocking", "<item/>")),
+        (UNKNOWN, own("query", "jabber:iq:private", "<a xmlns='a'/><b xmlns='b'/>")),
+        (UNKNOWN, own("pubsub", PUBSUB, "<publish node='a'><item/><item/></publish>")),
+        (UNKNOWN, own("pubsub", PUBSUB, "<retract node='a'><item id=''/></retract>")),
+        ("bad-request", publish(NICK, "a", ("access_model", "open"))),
+        ("not-acceptable", publish(NICK, NICK, ("access_model", "whitelist"))),
+        ("not-acceptable", publish("a", "a", ("persist_items", "false"))),
+        ("not-acceptable", publish("a", "a", ("max_items", "1000000"))),
     ]
 }
 
@@ -126,6 +172,9 @@ fn accepted_requests() -> Vec<(&'static str, String)> {
     let moderators = "<query xmlns='MUC#admin'><item role='moderator'/></query>";
     vec![
         ("nick='ANN'", iq("get", "ROOM", moderators)),
+        (RESULT, iq("get", "ROOM/ANN", PING)),
+        (RESULT, publish("a", "a", ("persist_items", "true"))),
+        (RESULT, own("vCard", "vcard-temp", "<FN>Ann</FN><EMAIL><PREF/><USERID/></EMAIL>")),
         (RESULT, configure(&[])),
         (RESULT, configure(&[("roomname", "Tea"), ("membersonly", "true"), ("publicroom", "0")])),
         (RESULT, admin("<item nick='BOB' role='none'/><item jid='CAROL@' affiliation='member'/>")),

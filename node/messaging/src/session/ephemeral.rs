@@ -56,7 +56,8 @@ impl EphemeralEvents {
     pub(super) fn send(&mut self, event: EphemeralEvent) {
         let is_presence = matches!(event.event, Some(ephemeral_event::Event::Presence(_)));
         match event.event {
-            Some(ephemeral_event::Event::Presence(presence)) if is_too_long(&presence) => {}
+            Some(ephemeral_event::Event::Presence(presence)) if is_presence_too_long(&presence) => {
+            }
             Some(ephemeral_event::Event::Presence(presence)) if event.to.is_empty() => {
                 self.sender().presence.send_replace(presence);
             }
@@ -109,7 +110,9 @@ impl EphemeralEvents {
     }
 }
 
-fn is_too_long(presence: &Presence) -> bool {
+/// Whether a session would drop this presence update because of its size.
+#[must_use]
+pub fn is_presence_too_long(presence: &Presence) -> bool {
     let fields = [
         &presence.show,
         &presence.text,

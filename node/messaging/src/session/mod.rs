@@ -29,6 +29,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use delivery_budget::DeliveryBudget;
+pub use ephemeral::is_presence_too_long;
 use event_loop::{CloseReason, Session, close_reason};
 use futures::Stream;
 pub use handshake::HELLO_TIMEOUT;

@@ -47,9 +47,7 @@ pub(crate) enum RoomRequest {
 /// Parses an IQ request to a room.
 pub(crate) fn parse(payload: &Element, kind: &str) -> Option<RoomRequest> {
     Some(match (kind, payload.namespace(), payload.name()) {
-        ("get", ns::DISCO_INFO, "query") if payload.attribute("node").is_none() => {
-            RoomRequest::Info
-        }
+        ("get", ns::DISCO_INFO, "query") => RoomRequest::Info,
         ("get", ns::MUC_ADMIN, "query") => RoomRequest::Members(payload.only_child()?.clone()),
         ("set", ns::MUC_ADMIN, "query") => RoomRequest::SetMembers(payload.clone()),
         ("get", ns::MUC_OWNER, "query") => RoomRequest::Settings,

@@ -19,7 +19,7 @@ use roost_state::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
 use uuid::Uuid;
 
 use self::options::{form as options_form, parse_options};
-use crate::context::{Failure, Xmpp, accounts, resolve_user, to_failure};
+use crate::context::{Failure, Xmpp, accounts, fail, resolve_user, to_failure};
 use crate::xml::Element;
 use crate::{message_translation, muc, ns, xml};
 
@@ -57,14 +57,19 @@ pub(super) enum PubsubRequest {
 }
 
 /// Parses a request to `publisher`. Returns `None` if it is not supported.
-pub(super) fn parse(payload: &Element, is_own: bool, publisher: &str) -> Option<PubsubRequest> {
+pub(super) fn parse(
+    payload: &Element,
+    kind: &str,
+    is_own: bool,
+    publisher: &str,
+) -> Option<PubsubRequest> {
     let action = payload.children().next()?;
     let topic = action.attribute("node").unwrap_or_default().to_owned();
     let id = |item: &Element| item.attribute("id").unwrap_or_default().to_owned();
     if topic.is_empty() || topic.starts_with(INTERNAL_PREFIX) {
         return None;
     }
-    if action.name() == "items" {
+    if kind == "get" && action.is(ns::PUBSUB, "items") {
         let items_max = action.attribute("max_items");
         return Some(PubsubRequest::Items {
             publisher: publisher.to_owned(),
@@ -77,26 +82,29 @@ pub(super) fn parse(payload: &Element, is_own: bool, publisher: &str) -> Option<
         let options = payload.child(ns::PUBSUB, name)?;
         options.child(ns::FORMS, "x").cloned()
     };
-    let request = match (action.namespace(), action.name()) {
-        (ns::PUBSUB, "publish") => PubsubRequest::Publish {
+    // Batch processing (XEP-0060, section 12.11) is not supported.
+    let item = action
+        .only_child()
+        .filter(|item| item.is(ns::PUBSUB, "item"));
+    let request = match (kind, action.namespace(), action.name()) {
+        ("set", ns::PUBSUB, "publish") => PubsubRequest::Publish {
             topic,
-            item: Some(action.child(ns::PUBSUB, "item")?.clone()),
+            item: Some(item.filter(|item| item.children().count() <= 1)?.clone()),
             options: form("publish-options"),
         },
-        (ns::PUBSUB, "create") => PubsubRequest::Publish {
+        ("set", ns::PUBSUB, "create") => PubsubRequest::Publish {
             topic,
             item: None,
             options: form("configure"),
         },
-        (ns::PUBSUB, "retract") => {
-            let item = action.child(ns::PUBSUB, "item")?.attribute("id")?;
-            PubsubRequest::Retract(topic, Some(item.to_owned()))
+        ("set", ns::PUBSUB, "retract") => {
+            PubsubRequest::Retract(topic, Some(item.map(id).filter(|id| !id.is_empty())?))
         }
-        (ns::PUBSUB_OWNER, "delete") => PubsubRequest::Retract(topic, None),
-        (ns::PUBSUB_OWNER, "configure") => match action.child(ns::FORMS, "x") {
-            Some(form) => PubsubRequest::SetOptions(topic, form.clone()),
-            None => PubsubRequest::Options(topic),
-        },
+        ("set", ns::PUBSUB_OWNER, "delete") => PubsubRequest::Retract(topic, None),
+        ("get", ns::PUBSUB_OWNER, "configure") => PubsubRequest::Options(topic),
+        ("set", ns::PUBSUB_OWNER, "configure") => {
+            PubsubRequest::SetOptions(topic, action.child(ns::FORMS, "x")?.clone())
+        }
         _ => return None,
     };
     is_own.then_some(request)
@@ -119,14 +127,15 @@ pub(super) async fn handle(
             .map(Some),
         PubsubRequest::Retract(topic, Some(room)) if topic == ns::BOOKMARKS => {
             // Removing a group's bookmark makes the user leave the group.
-            let group = resolve_user(xmpp, &room)?;
-            let change = ChangeGroupRequest {
-                remove: vec![caller.user.to_string()],
-                ..ChangeGroupRequest::default()
-            };
-            match muc::change_group(xmpp, caller, &group, change).await {
-                Ok(()) | Err(("item-not-found", _)) => {}
-                Err(error) => return Err(error),
+            if let Ok(group) = xmpp.parse_jid(&room) {
+                let change = ChangeGroupRequest {
+                    remove: vec![caller.user.to_string()],
+                    ..ChangeGroupRequest::default()
+                };
+                match muc::change_group(xmpp, caller, &group, change).await {
+                    Ok(()) | Err(("item-not-found", _)) => {}
+                    Err(error) => return Err(error),
+                }
             }
             match retract(accounts, caller, topic, Some(room)).await {
                 Ok(()) | Err(("item-not-found", _)) => Ok(None),
@@ -304,7 +313,7 @@ async fn set_options(
     let requested_options = parse_options(form, existing.ok_or_else(|| topic_not_found(&topic))?)?;
     if profile::is_profile_topic(&topic) {
         let update = UpdateProfileRequest {
-            contacts_only: Some(requested_options.access() != Access::Public),
+            contacts_only: Some(profile::is_contacts_only(requested_options)?),
             ..UpdateProfileRequest::default()
         };
         return accounts
@@ -343,9 +352,13 @@ async fn publish(
         let options = options
             .map(|form| parse_options(&form, TOPIC_DEFAULT))
             .transpose()?;
-        if let Some(payload) = payload {
-            profile::publish(accounts, caller, payload, &id.unwrap_or_default(), options).await?;
-        }
+        let Some(payload) = payload.filter(|payload| payload.namespace() == topic) else {
+            return fail(
+                "bad-request",
+                "this topic requires an item in its own namespace",
+            );
+        };
+        profile::publish(accounts, caller, payload, &id.unwrap_or_default(), options).await?;
         return Ok(response);
     }
     let options = match options {
@@ -467,7 +480,7 @@ mod tests {
 
     fn parse_request(kind: &str, content: &str) -> Option<PubsubRequest> {
         let text = format!("<pubsub xmlns='{kind}'>{content}</pubsub>");
-        parse(&xml::parse(&text, 10_000).unwrap(), true, "ann@a")
+        parse(&xml::parse(&text, 10_000).unwrap(), "set", true, "ann@a")
     }
 
     const OPTIONS: &str = "<publish-options><x xmlns='jabber:x:data' type='submit'><field \
@@ -506,7 +519,7 @@ mod tests {
             parse_options(&options_form(options), TOPIC_DEFAULT),
             Ok(expected)
         );
-        let internal_request = "<items node='roost:notes'/>";
+        let internal_request = "<create node='roost:notes'/>";
         assert_eq!(parse_request(ns::PUBSUB, internal_request), None);
     }
 
@@ -514,7 +527,10 @@ mod tests {
     fn only_owner_can_modify_topics() {
         let is_accepted = |namespace, content: &str| {
             let text = format!("<pubsub xmlns='{namespace}'>{content}</pubsub>");
-            parse(&xml::parse(&text, 1000).unwrap(), false, "ann@a").is_some()
+            let payload = xml::parse(&text, 1000).unwrap();
+            ["get", "set"]
+                .iter()
+                .any(|kind| parse(&payload, kind, false, "ann@a").is_some())
         };
         assert!(is_accepted(ns::PUBSUB, "<items node='keys'/>"));
         assert!(!is_accepted(

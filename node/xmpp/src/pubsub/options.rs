@@ -11,8 +11,18 @@ const ACCESS_MODEL: &str = "pubsub#access_model";
 const MAX_ITEMS_FIELD: &str = "pubsub#max_items";
 const SEND_LAST_ITEM: &str = "pubsub#send_last_published_item";
 
-/// Applies the fields of a form to `options` (XEP-0060, section 16.4.4). Unknown fields are
-/// ignored.
+/// Options that all topics share. Any other option is off.
+const FIXED_OPTIONS: [(&str, &str); 7] = [
+    ("pubsub#deliver_notifications", "1"),
+    ("pubsub#deliver_payloads", "1"),
+    ("pubsub#notification_type", "headline"),
+    ("pubsub#notify_delete", "1"),
+    ("pubsub#notify_retract", "1"),
+    ("pubsub#persist_items", "1"),
+    ("pubsub#publish_model", "publishers"),
+];
+
+/// Applies the fields of a form to `options` (XEP-0060, section 16.4.4).
 pub(super) fn parse_options(
     form: &Element,
     mut options: TopicOptions,
@@ -31,11 +41,14 @@ pub(super) fn parse_options(
                 }
                 .into();
             }
-            MAX_ITEMS_FIELD => {
-                options.items_max = value.parse().unwrap_or(ITEMS_MAX).clamp(1, ITEMS_MAX)
+            MAX_ITEMS_FIELD if value == "max" => options.items_max = ITEMS_MAX,
+            MAX_ITEMS_FIELD if let Ok(count @ 1..=ITEMS_MAX) = value.parse() => {
+                options.items_max = count;
             }
-            SEND_LAST_ITEM => options.skips_last_item_on_connect = value == "never",
-            _ => {}
+            SEND_LAST_ITEM if ["never", "on_sub_and_presence"].contains(&&*value) => {
+                options.skips_last_item_on_connect = value == "never";
+            }
+            _ => data_forms::check_fixed(name, &value, &FIXED_OPTIONS)?,
         }
     }
     Ok(options)

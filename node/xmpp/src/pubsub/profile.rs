@@ -11,7 +11,7 @@ use roost_proto::peer::{ProfileSummary, PublishedItem, ReadPublishedItems};
 use roost_proto::storage::{Access, TopicOptions};
 
 use super::{published_item, topic_not_found};
-use crate::context::{Failure, to_failure};
+use crate::context::{Failure, fail, to_failure};
 use crate::xml::Element;
 
 const NICK: &str = "http://jabber.org/protocol/nick";
@@ -26,6 +26,17 @@ pub(super) fn is_profile_topic(topic: &str) -> bool {
     [NICK, AVATAR_DATA, AVATAR_METADATA].contains(&topic)
 }
 
+/// Converts a topic's access model to the profile's visibility.
+pub(super) fn is_contacts_only(options: TopicOptions) -> Result<bool, Failure> {
+    match options.access() {
+        Access::Public => Ok(false),
+        Access::Contacts => Ok(true),
+        Access::Owner | Access::Unspecified => {
+            fail("not-acceptable", "a profile is always visible to contacts")
+        }
+    }
+}
+
 /// Stores a nickname, an avatar or avatar metadata in the user's profile. `options` control its
 /// visibility.
 pub(super) async fn publish(
@@ -36,7 +47,7 @@ pub(super) async fn publish(
     options: Option<TopicOptions>,
 ) -> Result<(), Failure> {
     let mut update = UpdateProfileRequest {
-        contacts_only: options.map(|options| options.access() != Access::Public),
+        contacts_only: options.map(is_contacts_only).transpose()?,
         ..UpdateProfileRequest::default()
     };
     match (payload.namespace(), payload.child(AVATAR_METADATA, "info")) {

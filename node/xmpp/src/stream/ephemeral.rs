@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use roost_base::ids::UserId;
 use roost_client::{EphemeralEvent, Presence, Subscription, ephemeral_event};
+use roost_messaging::session;
 use roost_state::shard::{MESSAGE_IDS_TOPIC, PENDING_RECEIPTS_TOPIC};
 use tokio::time::timeout;
 
@@ -15,7 +16,10 @@ use crate::addressing::{self, PresenceRequest};
 use crate::stream_error::CloseReason;
 use crate::transport::Transport;
 use crate::xml::Element;
-use crate::{context, forwarded_iqs, ns, pubsub, queue_to_stanzas, roster_blocklist_vcard};
+use crate::{
+    context, forwarded_iqs, message_translation, ns, pubsub, queue_to_stanzas,
+    roster_blocklist_vcard,
+};
 
 /// Maximum number of presence stanzas buffered for an inactive client. Any more are dropped.
 const HELD_PRESENCES_MAX: usize = 4096;
@@ -83,6 +87,16 @@ impl Stream {
             let priority = priority.and_then(|priority| priority.trim().parse::<i8>().ok());
             self.is_available = priority.unwrap_or_default() >= 0;
             self.presence = queue_to_stanzas::parse_presence(stanza);
+            if session::is_presence_too_long(&self.presence) {
+                // The client still comes online, because it would otherwise receive no messages.
+                self.presence = Presence {
+                    online: true,
+                    ..Presence::default()
+                };
+                let (to, reason) = (&self.inbox.full_jid, Some("the status is too long"));
+                let error = message_translation::stanza_error(stanza, to, "not-acceptable", reason);
+                self.send_stanza(transport, error);
+            }
             // Echo the presence to confirm that the server has received it (RFC 6121, section
             // 4.2.2).
             let full_jid = &self.inbox.full_jid;

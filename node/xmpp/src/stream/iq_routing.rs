@@ -7,7 +7,9 @@ use roost_messaging::accounts::ephemeral;
 use roost_proto::v1::{XmppIq, ephemeral_event};
 use tokio::time::Instant;
 
+use super::groupchat::not_in_room;
 use super::{Outcome, Stream};
+use crate::context::{Failure, resolve_user};
 use crate::iq::{ClusterRequest, IqAction, IqTarget};
 use crate::roster_blocklist_vcard::RosterRequest;
 use crate::transport::Transport;
@@ -23,65 +25,82 @@ const CAPABILITIES_ID: &str = "roost-capabilities";
 
 impl Stream {
     pub(super) fn handle_iq(&mut self, transport: &mut impl Transport, iq: Element) {
-        let kind = iq.attribute("type").unwrap_or_default();
-        let is_request = ["get", "set"].contains(&kind);
-        let to = iq.attribute("to").unwrap_or_default();
-        if let Some(group) = self.parse_room_jid(to).filter(|_| to.contains('/')) {
-            let is_ping = iq.child(ns::PING, "ping").is_some();
-            let response = if is_ping && self.is_in_room(&group) {
-                message_translation::iq_result(&iq, &self.inbox.full_jid, None)
-            } else {
-                message_translation::stanza_error(&iq, &self.inbox.full_jid, "not-acceptable", None)
-            };
-            if is_request {
-                self.send_stanza(transport, response);
+        let is_request = matches!(iq.attribute("type"), Some("get" | "set"));
+        let is_response = matches!(iq.attribute("type"), Some("result" | "error"));
+        let device = iq.attribute("to").and_then(|to| self.parse_device_jid(to));
+        if is_response {
+            if let Some((user, device)) = device {
+                return self.forward_iq(iq, false, user, device);
             }
-            return self.track_stanza(async { Outcome::Done });
-        }
-        if let Some((user, device)) = iq.attribute("to").and_then(|to| self.parse_device_jid(to)) {
-            return self.forward_iq(iq, is_request, user, device);
-        }
-        if !is_request {
             let id = iq.attribute("id").unwrap_or_default();
             if !self.handle_pong(id) && id == CAPABILITIES_ID {
                 self.handle_capabilities(&iq);
             }
             return self.track_stanza(async { Outcome::Done });
         }
-        let own_jid = &*self.inbox.bare_jid;
-        let full_jid = &*self.inbox.full_jid;
-        let service_domains = [self.xmpp.muc_domain(), self.xmpp.upload_domain()];
-        let [muc_domain, upload_domain] = &service_domains;
-        let target = match iq.attribute("to") {
-            Some(to) if to == self.xmpp.domain() => IqTarget::Server(&service_domains),
-            Some(to) if to == upload_domain => {
-                IqTarget::UploadService(self.xmpp.services.context.settings().media.file_bytes_max)
-            }
-            Some(to) if to == muc_domain => IqTarget::MucService,
-            Some(to) if self.parse_room_jid(to).is_some() => IqTarget::Room(to),
-            Some(to) if to != own_jid && to != full_jid => IqTarget::OtherAccount(to),
-            _ => IqTarget::OwnAccount,
+        let Some(payload) = iq.only_child().filter(|_| is_request) else {
+            let reason = "an iq request must have the type get or set, and one child".to_owned();
+            return self.reject(transport, &iq, ("bad-request", reason));
         };
-        let request = iq.children().next();
-        let is_ping = request.is_some_and(|request| request.is(ns::PING, "ping"));
-        let request = request.and_then(|request| iq::parse(request, kind, target, own_jid));
-        let response = match request {
-            Some(IqAction::Respond(content)) => {
-                message_translation::iq_result(&iq, full_jid, content)
-            }
-            Some(IqAction::SetCarbons(enabled)) => {
+        if let Some((user, device)) = device {
+            return self.forward_iq(iq, true, user, device);
+        }
+        let content = match self.route_iq(&iq, payload) {
+            Ok(IqAction::Respond(content)) => content,
+            Ok(IqAction::SetCarbons(enabled)) => {
                 self.inbox.wants_carbons = enabled;
-                message_translation::iq_result(&iq, &self.inbox.full_jid, None)
+                None
             }
-            None => message_translation::stanza_error(&iq, full_jid, "service-unavailable", None),
-            Some(IqAction::Cluster(request)) => return self.query_cluster(iq, request),
+            Ok(IqAction::Cluster(request)) => return self.query_cluster(iq, request),
+            Err(failure) => return self.reject(transport, &iq, failure),
         };
-        if is_ping {
+        let response = message_translation::iq_result(&iq, &self.inbox.full_jid, content);
+        if payload.is(ns::PING, "ping") {
             self.send_pong(transport, response)
         } else {
             self.send_stanza(transport, response)
         }
         self.track_stanza(async { Outcome::Done });
+    }
+
+    /// Decides how to handle a request that is not addressed to another device.
+    fn route_iq(&self, iq: &Element, payload: &Element) -> Result<IqAction, Failure> {
+        let kind = iq.attribute("type").unwrap_or_default();
+        let own_jid = &*self.inbox.bare_jid;
+        let service_domains = [self.xmpp.muc_domain(), self.xmpp.upload_domain()];
+        let [muc_domain, upload_domain] = &service_domains;
+        let unsupported = || {
+            (
+                "service-unavailable",
+                "this request is not supported".to_owned(),
+            )
+        };
+        let target = match iq.attribute("to").unwrap_or(own_jid) {
+            to if to == own_jid || to == self.inbox.full_jid => IqTarget::OwnAccount,
+            to if to == self.xmpp.domain() => IqTarget::Server(&service_domains),
+            to if to == upload_domain => {
+                IqTarget::UploadService(self.xmpp.services.context.settings().media.file_bytes_max)
+            }
+            to if to == muc_domain => IqTarget::MucService,
+            to => {
+                let id = resolve_user(&self.xmpp, to)?;
+                let occupant = || {
+                    self.xmpp
+                        .occupant_jid(id.as_str(), self.identity.user.as_str())
+                };
+                match (UserId::is_group(id.as_str()), to.contains('/')) {
+                    (false, false) => IqTarget::OtherAccount(to),
+                    (true, false) => IqTarget::Room(to),
+                    (true, true) if !self.is_in_room(&id) => return Err(not_in_room()),
+                    // A self-ping (XEP-0410).
+                    (true, true) if payload.is(ns::PING, "ping") && to == occupant() => {
+                        return Ok(IqAction::Respond(None));
+                    }
+                    (_, true) => return Err(unsupported()),
+                }
+            }
+        };
+        iq::parse(payload, kind, target, own_jid).ok_or_else(unsupported)
     }
 
     /// Handles a request that requires a response from the cluster.
@@ -116,7 +135,8 @@ impl Stream {
         if address == self.inbox.full_jid {
             return None;
         }
-        let user = self.xmpp.parse_jid(address).ok()?;
+        let user = self.xmpp.parse_jid(address).ok();
+        let user = user.filter(|user| !UserId::is_group(user.as_str()))?;
         Some((user, resource.parse().ok()?))
     }
 

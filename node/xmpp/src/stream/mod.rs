@@ -419,16 +419,14 @@ impl Stream {
             (ns::STREAM_MANAGEMENT, name) => {
                 self.handle_stream_management(transport, name, &element)
             }
-            (ns::CLIENT, _) => {
-                let reason = "a stanza must be a message, presence or iq";
-                Err(CloseReason::error("unsupported-stanza-type", reason))
-            }
             (ns::CLIENT_STATE, state) => {
                 self.set_active(transport, state == "active");
                 Ok(())
             }
-            // Ignore unknown hints.
-            _ => Ok(()),
+            _ => {
+                let reason = "a stanza must be a message, presence or iq";
+                Err(CloseReason::error("unsupported-stanza-type", reason))
+            }
         }
     }
 

@@ -45,13 +45,7 @@ impl Stream {
         element: &Element,
     ) -> Result<(), CloseReason> {
         match name {
-            "enable" if self.unacked.is_enabled() => {
-                let condition = Element::new(ns::STANZA_ERRORS, "unexpected-request");
-                transport.write_element(
-                    &Element::new(ns::STREAM_MANAGEMENT, "failed").with_child(condition),
-                );
-            }
-            "enable" => {
+            "enable" if !self.unacked.is_enabled() => {
                 let is_resumable = element.attribute("resume");
                 let is_resumable =
                     is_resumable.is_some_and(|resume| ["true", "1"].contains(&resume));
@@ -72,7 +66,12 @@ impl Stream {
             "r" if self.pending.is_empty() => self.send_ack(transport),
             "r" => {}
             "a" => self.handle_ack(element)?,
-            _ => {}
+            _ => {
+                let condition = Element::new(ns::STANZA_ERRORS, "unexpected-request");
+                transport.write_element(
+                    &Element::new(ns::STREAM_MANAGEMENT, "failed").with_child(condition),
+                );
+            }
         }
         Ok(())
     }
