@@ -320,7 +320,7 @@ pub(crate) fn stanza_error(
     };
     let kind = match condition {
         "resource-constraint" | "remote-server-timeout" => "wait",
-        "not-acceptable" | "bad-request" => "modify",
+        "not-acceptable" | "bad-request" | "jid-malformed" => "modify",
         "forbidden" | "registration-required" => "auth",
         _ => "cancel",
     };

@@ -138,6 +138,7 @@ fn rejected_requests() -> Vec<(&'static str, String)> {
         (UNSUPPORTED, message("chat", "BOB@", "<attention xmlns='urn:xmpp:attention:0'/>")),
         ("not-acceptable", "<presence to='ROOM/Annie'/>".into()),
         ("not-acceptable", "<presence to='other@groups.localhost/ANN'/>".into()),
+        ("jid-malformed", "<presence to='ROOM'><x xmlns='MUC'/></presence>".into()),
         ("bad-request", "<presence to='ROOM' type='subscribe'/>".into()),
         ("remote-server-not-found", "<presence to='a@b.test/c'><x xmlns='MUC'/></presence>".into()),
         (UNSUPPORTED, "<presence to='BOB@'/>".into()),
@@ -254,6 +255,24 @@ async fn request_is_carried_out_or_gets_an_error() -> Result<()> {
     let members = after.members.iter().map(|member| &*member.user);
     ensure!(after.name == "Tea" && members.eq([ANN, CAROL]), "{after:?}");
     receive(&mut bob, "<status code='321'/><status code='110'/>").await?;
+
+    // A room's creator remains its owner, under the assigned nickname.
+    ann.send_raw(&fill(
+        "<presence to='new@groups.localhost/me'><x xmlns='MUC'/></presence>",
+    ))
+    .await?;
+    receive(&mut ann, "<status code='303'/>").await?;
+    ann.send_raw(&message(
+        "groupchat",
+        "new@groups.localhost",
+        "<body>First</body>",
+    ))
+    .await?;
+    let stanzas = ann.read_until("First").await?;
+    ensure!(
+        stanzas.contains("'owner'") && !stanzas.contains("'member'"),
+        "{stanzas}"
+    );
     cluster.finish().await
 }
 

@@ -96,8 +96,8 @@ pub(crate) async fn handle(
     Ok(None)
 }
 
-/// Applies a change to a group, and waits until the users that it adds have joined. Their own shards
-/// decide that, after the group has accepted the change.
+/// Applies a change to a group, and waits until the users that it adds have joined. Their own
+/// shards decide that, after the group has accepted the change.
 pub(crate) async fn change_group(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -160,6 +160,9 @@ pub(crate) async fn join(
     let accounts = accounts(xmpp)?;
     let address = presence.attribute("to").unwrap_or_default();
     let group = resolve_user(xmpp, address)?;
+    let Some((_, nickname)) = address.split_once('/') else {
+        return fail("jid-malformed", "the address has no nickname");
+    };
     let (group_state, is_new) = match accounts.get_group(caller, group.as_str()).await {
         Err(error) if error.code() == Code::NotFound => {
             let request = CreateGroupRequest {
@@ -180,23 +183,33 @@ pub(crate) async fn join(
         group_state => (group_state.map_err(to_failure)?, false),
     };
     let own_user = caller.user.as_str();
-    let nickname = address.split_once('/').map_or("", |(_, nickname)| nickname);
-    let mut codes = vec![SELF_PRESENCE];
-    codes.extend(is_new.then_some("201"));
-    codes.extend((nickname != context::nickname(own_user)).then_some("210"));
-    let other_members = group_state.members.iter();
-    let other_members =
-        other_members.filter(|member| member.user != own_user && !member.is_invited);
-    let own_member = group_state
-        .members
-        .iter()
-        .filter(|member| member.user == own_user);
+    let members = group_state.members.iter();
+    let other_members = members.filter(|member| member.user != own_user && !member.is_invited);
     let mut stanzas: Vec<Element> = other_members
         .map(|member| occupant_presence(xmpp, &group_state, member, full_jid, &[]))
         .collect();
-    stanzas.extend(
-        own_member.map(|member| occupant_presence(xmpp, &group_state, member, full_jid, &codes)),
-    );
+    if let Some(member) = group_state.members.iter().find(|it| it.user == own_user) {
+        let own = |codes: &[&str]| occupant_presence(xmpp, &group_state, member, full_jid, codes);
+        let is_renamed = nickname != context::nickname(own_user);
+        match (is_new, is_renamed) {
+            (false, false) => stanzas.push(own(&[SELF_PRESENCE])),
+            (false, true) => stanzas.push(own(&[SELF_PRESENCE, "210"])),
+            (true, false) => stanzas.push(own(&[SELF_PRESENCE, "201"])),
+            // Gajim ignores an assigned nickname while it creates a room, and would not recognize
+            // itself as the owner. Change the nickname afterward instead (section 7.6).
+            (true, true) => {
+                let requested = |codes: &[&str]| {
+                    let item = member_item(xmpp, ns::MUC_USER, &group_state, member);
+                    room_presence(address, full_jid, item, codes)
+                };
+                stanzas.extend([
+                    requested(&[SELF_PRESENCE, "201"]),
+                    requested(&[SELF_PRESENCE, "210", "303"]).with("type", "unavailable"),
+                    own(&[SELF_PRESENCE]),
+                ]);
+            }
+        }
+    }
     let subject = Element::new(ns::CLIENT, "message")
         .with("type", "groupchat")
         .with("from", xmpp.bare_jid(group.as_str()))
@@ -206,8 +219,8 @@ pub(crate) async fn join(
     Ok((group, group_state.newest_seq, stanzas))
 }
 
-/// Returns the client's own presence in a room. It never has a status, because occupants are members
-/// rather than connected clients.
+/// Returns the client's own presence in a room. It never has a status, because occupants are
+/// members rather than connected clients.
 pub(crate) async fn own_presence(
     xmpp: &Xmpp,
     caller: &Identity,
@@ -239,7 +252,8 @@ pub(crate) fn leave_presence(
         .with("affiliation", "none")
         .with("role", "none")
         .with("jid", xmpp.bare_jid(user));
-    room_presence(xmpp, group, user, full_jid, item, codes).with("type", "unavailable")
+    room_presence(&xmpp.occupant_jid(group, user), full_jid, item, codes)
+        .with("type", "unavailable")
 }
 
 /// Builds the stanzas that notify an occupant of a change to the group (XEP-0045, sections 9 and
@@ -262,7 +276,9 @@ pub(crate) fn change_stanzas(
             &[]
         }
     };
-    let added_members = notice.added.iter().map(|user| GroupMember {
+    // The client learned its own role when it joined. A group's creator is not a plain member.
+    let added_members = notice.added.iter().filter(|user| *user != own_user);
+    let added_members = added_members.map(|user| GroupMember {
         user: user.clone(),
         role: GroupRole::Member.into(),
         ..GroupMember::default()
@@ -285,7 +301,10 @@ pub(crate) fn change_stanzas(
         .with("from", xmpp.bare_jid(&notice.group))
         .with("to", full_jid)
         .with_child(settings);
-    presences.chain(leave_presences).chain([settings]).collect()
+    let has_new_settings =
+        notice.has_new_name || notice.has_new_posting_rule || notice.has_new_avatar;
+    let settings = has_new_settings.then_some(settings);
+    presences.chain(leave_presences).chain(settings).collect()
 }
 
 /// Returns the JIDs and names of the user's rooms.
@@ -315,10 +334,14 @@ pub(crate) async fn list_rooms(xmpp: &Xmpp, caller: &Identity) -> Result<Element
 
 /// Builds `own_user`'s bookmark for a room (XEP-0402).
 pub(crate) fn bookmark(room: String, name: &str, own_user: &str) -> PublishedItem {
-    let conference = Element::new(ns::BOOKMARKS, "conference")
-        .with("name", name)
+    let mut conference = Element::new(ns::BOOKMARKS, "conference")
         .with("autojoin", "true")
         .with_child(Element::new(ns::BOOKMARKS, "nick").with_text(nickname(own_user)));
+    // Clients prefer a bookmark's name, and would keep the placeholder of a room that is still
+    // being configured.
+    if room.split('@').next() != Some(name) {
+        conference = conference.with("name", name);
+    }
     let payload = conference.to_xml();
     PublishedItem { id: room, payload }
 }
@@ -394,22 +417,20 @@ fn occupant_presence(
     codes: &[&str],
 ) -> Element {
     let item = member_item(xmpp, ns::MUC_USER, group, member);
-    room_presence(xmpp, &group.group, &member.user, full_jid, item, codes)
+    room_presence(
+        &xmpp.occupant_jid(&group.group, &member.user),
+        full_jid,
+        item,
+        codes,
+    )
 }
 
-fn room_presence(
-    xmpp: &Xmpp,
-    group: &str,
-    user: &str,
-    full_jid: &str,
-    item: Element,
-    codes: &[&str],
-) -> Element {
+fn room_presence(from: &str, full_jid: &str, item: Element, codes: &[&str]) -> Element {
     let codes = codes.iter();
     let codes = codes.map(|code| Element::new(ns::MUC_USER, "status").with("code", *code));
     let muc_user = Element::new(ns::MUC_USER, "x").with_child(item);
     Element::new(ns::CLIENT, "presence")
-        .with("from", xmpp.occupant_jid(group, user))
+        .with("from", from)
         .with("to", full_jid)
         .with_child(muc_user.with_children(codes))
 }
