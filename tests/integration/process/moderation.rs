@@ -108,7 +108,7 @@ async fn retrying_a_revoked_token_does_not_lock_out_its_replacement() -> Result<
     // Only public addresses have a budget of 300 failed logins, which is refilled slowly.
     const FAILURES: usize = 500;
     let setup =
-        Setup::nodes(1).toml("[proxy]\nweb = 'x-forwarded-for'\ntrusted = ['127.0.0.1/32']");
+        Setup::nodes(1).toml("[proxy]\nweb = 'x-forwarded-for'\ntrusted = ['127.0.0.1/32']\n[web]\nurl = 'https://chat.example'");
     let cluster = TestCluster::start(setup).await?;
     let url = cluster.local.node(1).web_url();
     let status = async |token: &str| {

@@ -2,6 +2,7 @@
 //! accounts, as described in `docs/build/app-integration.md` and `docs/build/backend-api.md`.
 
 use std::collections::HashMap;
+use std::future::ready;
 use std::ops::Range;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -9,7 +10,7 @@ use futures::StreamExt as _;
 use roost_client::wire::accounts::TokenLoginRequest;
 use roost_client::wire::accounts::accounts_client::AccountsClient;
 use roost_client::{AttachOptions, Client, Credentials, Incoming, SendOptions, SendResult, Status};
-use roost_proto::v1::{Code, Relation};
+use roost_proto::v1::{Code, EphemeralEvent, Relation};
 use roost_test_harness::cli_runner;
 use roost_test_harness::cli_runner::Cli;
 use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
@@ -646,7 +647,7 @@ async fn streaming_bot_does_not_flood_an_offline_queue() -> Result<()> {
     let _bot = tokio::process::Command::new("python3")
         .arg(project_root().join("docs/examples/streaming_bot.py"))
         .envs([
-            ("TOKEN", token),
+            ("TOKEN", token.clone()),
             ("SECRET", secret),
             ("PORT", port.to_string()),
         ])
@@ -688,5 +689,15 @@ async fn streaming_bot_does_not_flood_an_offline_queue() -> Result<()> {
             target = delivery.envelope.message_ref;
         }
     }
+    let typing = json!({"to": ANN, "is_typing": true});
+    (ApiClient(&cluster, token).call(1, "POST typing", typing, 204)).await?;
+    let expected = Some(roost_proto::v1::ephemeral_event::Event::Typing(true));
+    let is_typing = |it: &EphemeralEvent| ready(it.from == "bot" && it.event == expected);
+    let mut events = ann.ephemeral_events().filter(is_typing);
+    ensure!(
+        with_timeout(STEP_TIMEOUT, "typing", events.next())
+            .await?
+            .is_some()
+    );
     cluster.tear_down().await
 }

@@ -19,7 +19,8 @@ use utoipa::ToSchema;
 
 use super::pagination::{ListedUser, Page, PageRequest};
 use super::request::{
-    Address, Caller, EmptyResult, Json, JsonResult, Path, Query, avatar_schema, invalid, is_null,
+    Caller, EmptyResult, Json, JsonResult, MemberAddress, Path, Query, avatar_schema, invalid,
+    is_null,
 };
 use crate::edge::http_auth_and_errors::HttpError;
 
@@ -37,10 +38,10 @@ pub(super) struct GroupChange {
     name: String,
     /// Addresses of app users and service accounts. To post, the service account must add itself.
     #[serde(default)]
-    #[schema(value_type = Vec<Address>, max_items = 1024)]
+    #[schema(value_type = Vec<MemberAddress>, max_items = 1024)]
     add: Vec<String>,
     #[serde(default)]
-    #[schema(value_type = Vec<Address>, max_items = 1024)]
+    #[schema(value_type = Vec<MemberAddress>, max_items = 1024)]
     remove: Option<Vec<String>>,
     /// New roles by address. Non-members are ignored.
     #[serde(default)]
@@ -140,7 +141,7 @@ pub(super) async fn get_group(caller: Caller, Path(id): Path<String>) -> JsonRes
 
 /// Create or update a group, and wait until the new members have joined.
 #[utoipa::path(put, path = "/groups/{id}", security(("token" = ["groups"])),
-    params(("id" = String, Path)), request_body = GroupChange,
+    params(("id" = String, Path)), request_body = Option<GroupChange>,
     responses((status = 200, body = Group, description = "The current state.")))]
 pub(super) async fn put_group(
     caller: Caller,

@@ -15,7 +15,7 @@ use serde_json::json;
 use utoipa::ToSchema;
 
 use super::files::Attachment;
-use super::request::{Address, Caller, EmptyResult, Json, JsonResult, Path, invalid};
+use super::request::{Address, Caller, EmptyResult, Json, JsonResult, Path, UserAddress, invalid};
 use crate::edge::http_auth_and_errors::{HttpError, Rejection};
 
 /// Maximum number of recipients of one broadcast.
@@ -31,7 +31,7 @@ macro_rules! message_type {
         pub(super) struct $name {
             /// At most 64 bytes, unique per service account and recipient. Requests with the same
             /// id are deduplicated for 7 days. Reusing an id with different content returns 409.
-            #[schema(min_length = 1, max_length = 64)]
+            #[schema(pattern = r"^[^\x00]{1,64}$")]
             id: String,
             $($to)*
             /// The text, the file's caption, or the fallback of a custom message. Required without
@@ -71,7 +71,7 @@ message_type!(
 );
 message_type!(
     /// A message for each of the users with the addresses in `to`.
-    NewBroadcast { #[schema(value_type = Vec<Address>, min_items = 1, max_items = 1000)] to: Vec<String>, }
+    NewBroadcast { #[schema(value_type = Vec<UserAddress>, min_items = 1, max_items = 1000)] to: Vec<String>, }
 );
 
 /// A message without its recipients.
@@ -90,7 +90,7 @@ struct Draft<'a> {
 #[serde(deny_unknown_fields)]
 struct EarlierMessage {
     /// Its author's address.
-    #[schema(value_type = Address)]
+    #[schema(value_type = UserAddress)]
     from: String,
     /// Its `seq` in the webhook's request, or in the response to `POST /messages`.
     #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
@@ -130,7 +130,7 @@ pub(super) struct Typing {
 #[serde(deny_unknown_fields)]
 pub(super) struct Recipients {
     /// The users' addresses.
-    #[schema(value_type = Vec<Address>, min_items = 1, max_items = 1000)]
+    #[schema(value_type = Vec<UserAddress>, min_items = 1, max_items = 1000)]
     to: Vec<String>,
 }
 

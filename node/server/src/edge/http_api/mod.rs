@@ -31,7 +31,7 @@ use super::http_auth_and_errors::HttpError;
 const BASE_PATH: &str = "/api/v1";
 
 pub(super) fn routes(services: Arc<ServiceHandle>, auditor: Auditor) -> Router {
-    let description = openapi::describe(&services.context.config.web.base_path());
+    let description = openapi::describe(&services.context.config);
     let description = ([(header::CONTENT_TYPE, "application/json")], description);
     let mut routes = Router::new()
         .route("/openapi.json", get(async || description))

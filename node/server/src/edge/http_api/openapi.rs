@@ -1,5 +1,6 @@
 //! The OpenAPI 3.1 description. `proto/openapi.json` is a generated copy.
 
+use roost_base::config::Config;
 use roost_messaging::webhooks::before_send::{BeforeSendRequest, BeforeSendResponse};
 use roost_messaging::webhooks::{WebhookRequest, WebhookResponse};
 use serde_json::{Value, json};
@@ -9,7 +10,7 @@ use utoipa::openapi::{Content, Paths, Ref, RefOr, ResponseBuilder, Server};
 use utoipa::{IntoParams, OpenApi as _};
 use utoipa_axum::router::OpenApiRouter;
 
-use super::request::Address;
+use super::request::{Address, AppUserAddress, MemberAddress, UserAddress};
 use super::{BASE_PATH, operations};
 use crate::edge::http_auth_and_errors::Rejection;
 
@@ -73,6 +74,9 @@ const ERRORS: [(u16, &str, &str); 10] = [
     ),
     components(schemas(
         Address,
+        UserAddress,
+        MemberAddress,
+        AppUserAddress,
         Rejection,
         WebhookRequest,
         WebhookResponse,
@@ -115,8 +119,9 @@ fn receive_messages() {}
 #[expect(dead_code, reason = "the app's backend implements this operation")]
 fn check_messages() {}
 
-/// Returns the description as JSON. `base_path` is the path of `web.url`.
-pub(super) fn describe(base_path: &str) -> String {
+/// Returns the description as JSON, for a node with these settings.
+pub(super) fn describe(config: &Config) -> String {
+    let base_path = config.web.base_path();
     let mut router = OpenApiRouter::with_openapi(Api::openapi());
     for (schemas, mut paths, handler) in operations() {
         for (path, item) in &mut paths.paths {
@@ -151,37 +156,36 @@ pub(super) fn describe(base_path: &str) -> String {
             .insert(name.to_owned(), response.into());
     }
     let mut api = json!(api);
-    refine(&mut api);
+    refine(&mut api, config);
     format!("{api:#}\n")
 }
 
 /// Adds the constraints that utoipa cannot express, and removes what misleads generators.
-fn refine(api: &mut Value) {
-    let operations = children(&mut api["paths"]).into_iter().flat_map(children);
-    for operation in operations {
-        // An optional body may be absent, but not null.
-        if let Some(schema) = operation.pointer_mut("/requestBody/content/application~1json/schema")
-            && let Some(object) = schema.pointer("/oneOf/0")
-        {
-            *schema = object.clone();
-        }
-        let parameters = operation
-            .get_mut("parameters")
-            .into_iter()
-            .flat_map(children);
-        for parameter in parameters {
-            let constraints = match parameter["name"].as_str() {
-                Some("user" | "to" | "from") => json!({"$ref": "#/components/schemas/Address"}),
-                Some("id") => json!({"type": "string", "minLength": 1, "maxLength": 255}),
-                Some("cursor") => json!({"type": "string", "pattern": "^[A-Za-z0-9_-]*$"}),
-                Some(_) | None => continue,
-            };
-            parameter["schema"] = constraints;
+fn refine(api: &mut Value, config: &Config) {
+    for (path, item) in api["paths"].as_object_mut().into_iter().flatten() {
+        for operation in children(item) {
+            // An optional body may be absent, but not null.
+            if let Some(schema) =
+                operation.pointer_mut("/requestBody/content/application~1json/schema")
+                && let Some(object) = schema.pointer("/oneOf/0")
+            {
+                *schema = object.clone();
+            }
+            for parameter in operation
+                .get_mut("parameters")
+                .into_iter()
+                .flat_map(children)
+            {
+                if let Some(schema) = parameter_schema(path, parameter["name"].as_str()) {
+                    parameter["schema"] = schema;
+                }
+            }
         }
     }
     let schemas = &mut api["components"]["schemas"];
     for name in ["NewMessage", "NewBroadcast"] {
         let is_absent = |field: &str| json!({"properties": {field: {"type": "null"}}});
+        schemas[name]["properties"]["ttl_ms"]["maximum"] = json!(config.queue.ttl_max_ms);
         schemas[name]["if"] = is_absent("file");
         schemas[name]["then"] =
             json!({"required": ["text"], "properties": {"text": {"minLength": 1}}});
@@ -194,6 +198,22 @@ fn refine(api: &mut Value) {
             schema["properties"]["items"]["items"] = item;
         }
     }
+}
+
+/// Returns the schema of a string parameter with restricted values.
+fn parameter_schema(path: &str, name: Option<&str>) -> Option<Value> {
+    let reference = |name| json!({"$ref": format!("#/components/schemas/{name}")});
+    let pattern = |pattern| json!({"type": "string", "pattern": pattern});
+    Some(match (path.split('/').nth(1)?, name?) {
+        (_, "to" | "from") => reference("Address"),
+        ("accounts", "user") => reference("UserAddress"),
+        ("accounts", "file") => pattern("^[0-9a-f]{32}$"),
+        (_, "user") if path.contains("/messages/") => reference("MemberAddress"),
+        (_, "user") => reference("AppUserAddress"),
+        ("messages" | "broadcasts", "id") => pattern(r"^[^\x00]{1,64}$"),
+        (_, "id") => json!({"type": "string", "minLength": 1, "maxLength": 255}),
+        _ => return None,
+    })
 }
 
 fn children(value: &mut Value) -> Vec<&mut Value> {
@@ -241,7 +261,7 @@ mod tests {
     #[test]
     fn openapi_reference_is_up_to_date() {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto/openapi.json");
-        let text = super::describe("");
+        let text = super::describe(&super::Config::default());
         if fs::read_to_string(file).unwrap_or_default() != text {
             fs::write(file, text).expect("the checkout is writable");
             panic!("proto/openapi.json was out of date and has been regenerated; commit it");

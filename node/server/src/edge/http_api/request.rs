@@ -63,12 +63,28 @@ pub(super) struct Query<T>(pub(super) T);
 /// A JSON object as the body of a request or response. A request without a body has an empty one.
 pub(super) struct Json<T>(pub(super) T);
 
-/// `user:ID` or `group:ID` with your app's own id, a phone number, the name of a service account, or
-/// any other Roost id.
-#[derive(ToSchema)]
-#[schema(pattern = r"^((user|group):[\s\S]{1,255}|\+[1-9][0-9]{6,14}|[a-z][a-z0-9._-]{0,63})$")]
-#[expect(dead_code, reason = "it only describes a string")]
-pub(super) struct Address(String);
+/// Declares schemas of strings. The handlers parse the strings themselves.
+macro_rules! addresses {
+    ($($(#[$doc:meta])* $name:ident = $pattern:tt;)*) => {$(
+        $(#[$doc])*
+        #[derive(ToSchema)]
+        #[schema(pattern = $pattern)]
+        #[expect(dead_code, reason = "it only describes a string")]
+        pub(super) struct $name(String);
+    )*};
+}
+
+addresses! {
+    /// `user:ID` or `group:ID` with your app's own id, a phone number, the name of a service
+    /// account, or any other Roost id.
+    Address = r"^((user|group):[\s\S]{1,255}|\+[1-9][0-9]{6,14}|[a-z][a-z0-9._-]{0,63})$";
+    /// The address of any user or service account.
+    UserAddress = r"^(user:[\s\S]{1,255}|\+[1-9][0-9]{6,14}|[a-z][a-z0-9._-]{0,63})$";
+    /// The address of one of your app's users, or of a service account.
+    MemberAddress = r"^(user:[\s\S]{1,255}|[a-z][a-z0-9._-]{0,63})$";
+    /// The address of one of your app's users.
+    AppUserAddress = r"^(user:[\s\S]{1,255}|user\.[a-z0-9._-]{0,59})$";
+}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

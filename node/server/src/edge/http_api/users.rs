@@ -84,7 +84,7 @@ pub(super) async fn get_user(caller: Caller, Path(id): Path<String>) -> JsonResu
 
 /// Create or update an app user.
 #[utoipa::path(put, path = "/users/{id}", security(("token" = ["users"])),
-    params(("id" = String, Path)), request_body = UserChange,
+    params(("id" = String, Path)), request_body = Option<UserChange>,
     responses((status = 200, body = User, description = "The current state.")))]
 pub(super) async fn put_user(
     caller: Caller,
