@@ -96,14 +96,14 @@ async fn each_verdict_applies_to_its_message() {
         text("good"),
         deletion,
         related(Relation::Edit, "bad"),
-        text("worse"),
+        text(""),
     ];
     let respond = async {
         let (messages, respond) = calls.recv().await.unwrap();
         let seen = messages
             .iter()
             .map(|it| json!([it["from"], it["chat"], it["kind"], it["text"]]));
-        let expected = [("text", "good"), ("edit", "bad"), ("text", "worse")];
+        let expected = [("text", "good"), ("edit", "bad"), ("text", "")];
         assert!(seen.eq(expected.map(|(kind, text)| json!(["user:ann", "user:bob", kind, text]))));
         let long = json!({"allow": false, "reason": "\u{20ac}".repeat(99)});
         let results = json!({"results": [{"allow": true}, long, {"allow": false}]});

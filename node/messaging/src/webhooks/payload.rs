@@ -152,6 +152,7 @@ impl Batch {
             .envelopes
             .iter()
             .filter(|envelope| envelope.kind() != Kind::Notice);
+        let messages = messages.filter(|envelope| !is_empty(envelope));
         messages.filter_map(to_message).collect()
     }
 
@@ -226,7 +227,7 @@ pub(super) fn chat_id(envelope: &Envelope) -> Option<Cow<'_, str>> {
 }
 
 /// Returns everything that any client may show of a message, so that a content filter sees it too.
-/// Returns `None` for a message that is empty or was redacted while pending.
+/// Returns `None` for a message that was redacted while pending.
 pub(super) fn to_message(envelope: &Envelope) -> Option<Message> {
     let content = Content::of(envelope);
     let mut message = Message {
@@ -255,8 +256,6 @@ pub(super) fn to_message(envelope: &Envelope) -> Option<Message> {
         Content::Superseded => return None,
         Content::Post { body, .. } => match body {
             Body::Redacted => return None,
-            Body::Text(text) if text.is_empty() => return None,
-            Body::Data if envelope.kind() == Kind::Stanza && message.xmpp.is_none() => return None,
             Body::Text(_) => MessageKind::Text,
             Body::File(file) => {
                 message.file = Some(ReceivedFile {
@@ -282,6 +281,20 @@ pub(super) fn to_message(envelope: &Envelope) -> Option<Message> {
         },
     };
     Some(message)
+}
+
+/// Whether a message has nothing that a bot could act on.
+fn is_empty(envelope: &Envelope) -> bool {
+    match Content::of(envelope) {
+        Content::Post {
+            body: Body::Text(text),
+            ..
+        } => text.is_empty(),
+        Content::Post {
+            body: Body::Data, ..
+        } => envelope.kind() == Kind::Stanza && xmpp_elements(envelope).is_none(),
+        _ => false,
+    }
 }
 
 /// Returns the XML that only XMPP clients receive, if there is any.

@@ -418,7 +418,7 @@ fn enqueue(
         return reject(Code::Forbidden, "a moderator has deleted this message");
     }
     let is_blocked = !envelope.is_moderation && consent::has_blocked(ctx, user, from)?;
-    if is_blocked || redaction::is_edit_for_former_owner(ctx, user, &envelope)? {
+    if is_blocked || redaction::is_edit_across_owners(ctx, user, &envelope)? {
         if !withheld::has_capacity(user) {
             return Err(queue_full(Code::SenderQuota).into());
         }

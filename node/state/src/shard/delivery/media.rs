@@ -206,18 +206,21 @@ pub(crate) fn record_sent(
     let Some(mut media) = ctx.txn.modify(rows::Media, (user, &id))? else {
         return Ok(());
     };
-    // A message to anyone but the reader has no say over the file. The reader may be named later.
-    if media.reader == envelope.to {
-        media.reader_incarnation = envelope.message_ref.unwrap_or_default().incarnation;
-    } else if !media.reader.is_empty() {
+    if media.reader == ANY_READER {
         return Ok(());
     }
+    if media.reader == envelope.to {
+        media.reader_incarnation = envelope.message_ref.unwrap_or_default().incarnation;
+    }
+    // The reader may be named later. A message to anyone else matters only to a moderator.
+    let keeps_file = media.reader.is_empty() || media.reader == envelope.to;
     if media.messages.len() < MESSAGES_MAX {
         let conversation = message_index::own_scope(ctx.secret, envelope);
         let seq = envelope.message_ref.unwrap_or_default().seq;
         media.messages.push(FileMessage {
             conversation_hash: Bytes::copy_from_slice(&conversation.0),
             seq,
+            keeps_file,
         });
         ctx.txn
             .put(rows::SentFile, (user, conversation, seq), SentFile { id });
@@ -252,15 +255,16 @@ pub(crate) fn delete_for_message(
         }
         None => return Ok(()),
     };
-    ctx.txn.delete(rows::SentFile, (user, scope, seq));
     for id in ids {
         let Some(mut media) = ctx.txn.modify(rows::Media, (user, &id))? else {
             continue;
         };
-        media
-            .messages
-            .retain(|it| it.seq != seq || it.conversation_hash != scope.0[..]);
-        if envelope.is_moderation || media.messages.is_empty() && !media.has_unlisted_messages {
+        // The message stays listed, because a moderator may delete it after its author has.
+        let is_it = |it: &&mut FileMessage| it.seq == seq && it.conversation_hash == scope.0[..];
+        let message = media.messages.iter_mut().find(is_it);
+        let was_keeping = message.is_some_and(|it| std::mem::take(&mut it.keeps_file));
+        let is_kept = media.has_unlisted_messages || media.messages.iter().any(|it| it.keeps_file);
+        if envelope.is_moderation || was_keeping && !is_kept {
             delete(ctx, user, &mut *ctx.settings(user)?, media);
         }
     }
@@ -275,11 +279,14 @@ fn find_unindexed(
     deletion: &Envelope,
     (scope, seq): (UserHash, u64),
 ) -> Result<Vec<String>, Error> {
+    // A group does not name an author who has left, and a former member has no member number.
+    let is_named = (deletion.relates_to.as_ref()).is_some_and(|it| user == it.author);
+    let is_author = is_named || deletion.member == 0;
     let mut ids = Vec::new();
     for row in ctx.txn.scan(rows::Media, user).take(SCAN_FILES_MAX) {
         let ((_, id), media) = row?;
         let is_listed = |it: &FileMessage| it.conversation_hash == scope.0[..] && it.seq == seq;
-        let may_be_for_chat = ["", &deletion.group, &deletion.to].contains(&&media.reader[..]);
+        let may_be_for_chat = is_author || ["", &deletion.group].contains(&&media.reader[..]);
         if media.messages.iter().any(is_listed) || media.has_unlisted_messages && may_be_for_chat {
             ids.push(id);
         }

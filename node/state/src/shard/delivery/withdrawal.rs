@@ -96,11 +96,14 @@ fn withdraw(
 ) -> Result<(), Error> {
     let entry = ctx.txn.get_or_default(rows::Entry, (user.id, seq))?;
     let message = entry.envelope.unwrap_or_default();
-    if message.accepted_ms <= until_ms && !is_deletion(&message) {
-        entries::withdraw(ctx, user, seq)?;
+    if message.accepted_ms > until_ms {
+        Ok(())
+    } else if is_deletion(&message) {
+        entries::redact_body(ctx, user, seq, entries::redact_all)
+    } else {
         push_eligibility::on_withdrawal(ctx, user, seq, &message);
+        entries::withdraw(ctx, user, seq)
     }
-    Ok(())
 }
 
 /// A deletion must still arrive, or the message that it deletes would stay.

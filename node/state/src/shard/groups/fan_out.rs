@@ -181,6 +181,11 @@ fn authorize_redaction(
     if !is_allowed || ![0, group.row.incarnation].contains(&target_ref.incarnation) {
         return Err(redaction::not_author_error().into());
     }
+    // A moderator's deletion of a message would not find the edit of its edit.
+    let is_message = matches!(receipts.relation(), Relation::Unspecified | Relation::Reply);
+    if target.relation() == Relation::Edit && !is_message {
+        return reject(Code::Invalid, "an edit must refer to the original message");
+    }
     if let Some(reason) = restriction {
         // Otherwise, a muted user could flood the group with deletions.
         if receipts.is_deleted_while_muted || receipts.relation() == Relation::Deletion {

@@ -11,7 +11,7 @@ use roost_proto::storage::Entry;
 use roost_proto::v1::{Cursor, Envelope, Relation};
 
 use crate::rows::{self, View as _};
-use crate::shard::engine::context::Context;
+use crate::shard::engine::context::{Account, Context};
 use crate::storage::Error;
 use crate::time::REFS_PER_MS;
 
@@ -102,6 +102,27 @@ pub(crate) fn find(
         seqs.extend(row.map(|row| row.number));
     }
     Ok(seqs)
+}
+
+/// Returns the latest queued edit of the message with `ref_seq` that the sender of the direct
+/// message `envelope` has sent.
+pub(crate) fn last_edit(
+    ctx: &Context<'_>,
+    user: &Account<'_>,
+    envelope: &Envelope,
+    ref_seq: u64,
+) -> Result<Option<Envelope>, Error> {
+    let key = (
+        user.id,
+        scope(ctx.secret, envelope, user.incarnation),
+        ref_seq,
+        true,
+    );
+    let Some(index) = ctx.txn.get(rows::MessageIndex, key)? else {
+        return Ok(None);
+    };
+    let entry = ctx.txn.get(rows::Entry, (user.id, index.number))?;
+    Ok(entry.and_then(|entry| entry.envelope))
 }
 
 /// Returns the hash that identifies a conversation: the group, or the peer in a direct chat.

@@ -27,22 +27,30 @@ pub(crate) fn authorize(from: UserRef<'_>, item: &SendItem) -> Result<(), Reject
     }
 }
 
-/// Whether `message` edits a direct message that went to an earlier owner of the recipient's id.
-/// Its text is not meant for the current one.
-pub(crate) fn is_edit_for_former_owner(
+/// Whether `message` edits a direct message that went to another owner of the recipient's id, or
+/// that an earlier owner of the sender's id has edited. Such an edit is dropped, because its text is
+/// not meant for the recipient, or devices would ignore it. Any other edit supersedes the previous
+/// one, so a deletion has only one edit to find.
+pub(crate) fn is_edit_across_owners(
     ctx: &Context<'_>,
     user: &Account<'_>,
     message: &Envelope,
 ) -> Result<bool, Error> {
-    Ok(match message_index::edited_ref(message) {
-        Some(target) if (1..user.incarnation).contains(&target.incarnation) => true,
-        Some(target) if target.seq < user.owner.first_ref => {
-            let sender = ctx.secret.user_hash(&message.from);
-            let first_inherited = ctx.txn.get(rows::Inherited, (user.id, sender))?;
-            first_inherited.is_none_or(|first| target.seq < first.number)
+    let Some(target) = message_index::edited_ref(message) else {
+        return Ok(false);
+    };
+    if ![0, user.incarnation].contains(&target.incarnation) {
+        return Ok(true);
+    }
+    if target.seq < user.owner.first_ref {
+        let sender = ctx.secret.user_hash(&message.from);
+        let first_inherited = ctx.txn.get(rows::Inherited, (user.id, sender))?;
+        if first_inherited.is_none_or(|first| target.seq < first.number) {
+            return Ok(true);
         }
-        Some(_) | None => false,
-    })
+    }
+    let previous = message_index::last_edit(ctx, user, message, target.seq)?;
+    Ok(previous.is_some_and(|previous| is_by_former_owner(&previous, message)))
 }
 
 /// Redacts the message that `envelope` edits or deletes, and its earlier edits, in a user's queue.
@@ -146,9 +154,21 @@ fn is_superseded(target: &Envelope, revision: &Envelope, message_seq: u64) -> bo
                 .is_some_and(|edited| edited.seq == message_seq),
             Relation::Reaction | Relation::Deletion => false,
         });
-    let is_by_former_owner =
-        target.from == revision.from && target.sent_at_ms < revision.owner_since_ms;
-    is_message_or_edit && !is_by_former_owner
+    let own_seq = target.message_ref.unwrap_or_default().seq;
+    is_message_or_edit && !is_by_former_owner(target, revision)
+        || revision.is_moderation && own_seq == message_seq
+}
+
+/// Whether an earlier owner of the id that has sent `revision` has written `target`. Between two
+/// edits, the server's times decide, because a sender could backdate the first.
+fn is_by_former_owner(target: &Envelope, revision: &Envelope) -> bool {
+    let written_ms = match message_index::edited_ref(target) {
+        // A group accepts only the edits of a message's author.
+        Some(_) if !target.group.is_empty() => return false,
+        Some(_) => target.owner_since_ms,
+        None => target.sent_at_ms,
+    };
+    target.from == revision.from && written_ms < revision.owner_since_ms
 }
 
 /// Removes what an edit or deletion supersedes. An edit replaces only the caption of a file.

@@ -28,6 +28,12 @@ enum Evasion {
     SendFileAfter,
     ShareLate,
     Edit,
+    ShareOnlyWithReporter,
+    EditAsOtherIncarnation,
+    EditBackdated,
+    EditAsNextOwner,
+    EditTheEdit,
+    DeleteFirst,
     RemoveDevice,
     RegisterAgain,
     RemoveReporter,
@@ -36,13 +42,19 @@ enum Evasion {
     EraseAccount,
 }
 
-const EVASIONS: [Evasion; 12] = [
+const EVASIONS: [Evasion; 18] = [
     Evasion::SendFileBefore,
     Evasion::SendFileOftenBefore,
     Evasion::SendFileElsewhereOftenBefore,
     Evasion::SendFileAfter,
     Evasion::ShareLate,
     Evasion::Edit,
+    Evasion::ShareOnlyWithReporter,
+    Evasion::EditAsOtherIncarnation,
+    Evasion::EditBackdated,
+    Evasion::EditAsNextOwner,
+    Evasion::EditTheEdit,
+    Evasion::DeleteFirst,
     Evasion::RemoveDevice,
     Evasion::RegisterAgain,
     Evasion::RemoveReporter,
@@ -143,6 +155,11 @@ fn abuse(shard: &mut Shard, chat: &str, does: impl Fn(Evasion) -> bool) -> u64 {
             shard.accept(EVE, to, with_file(number, "other"));
         }
     };
+    let reader = if does(ShareOnlyWithReporter) {
+        ANN
+    } else {
+        chat
+    };
     change_file(shard, Step::Begin(Media::default()));
     send_file(
         shard,
@@ -151,7 +168,7 @@ fn abuse(shard: &mut Shard, chat: &str, does: impl Fn(Evasion) -> bool) -> u64 {
     );
     shard.drain_outbox();
     if !does(ShareLate) {
-        change_file(shard, Step::Share(chat.into()));
+        change_file(shard, Step::Share(reader.into()));
     }
     send_file(shard, chat, 10..10 + u64::from(does(SendFileBefore)));
     send_file(
@@ -161,15 +178,48 @@ fn abuse(shard: &mut Shard, chat: &str, does: impl Fn(Evasion) -> bool) -> u64 {
     );
     let seq = shard.accept(EVE, chat, with_file(1, "hello"));
     send_file(shard, chat, 11..11 + u64::from(does(SendFileAfter)));
+    let edit = |number| revision(number, Relation::Edit, EVE, seq);
     if does(Edit) {
-        shard.accept(EVE, chat, revision(2, Relation::Edit, EVE, seq));
+        let edit_seq = shard.accept(EVE, chat, edit(2));
+        if does(EditTheEdit) && chat == CLUB {
+            shard
+                .send_one(EVE, chat, revision(4, Relation::Edit, EVE, edit_seq))
+                .ok();
+        }
+    }
+    if does(EditAsOtherIncarnation) {
+        let mut decoy = edit(5);
+        let target = decoy.relates_to.as_mut().unwrap();
+        target.message_ref.as_mut().unwrap().incarnation = 999;
+        shard.send_one(EVE, chat, decoy).ok();
+    }
+    // The session sets `owner_since_ms`, but the client chooses the send time.
+    for (evasion, number, owner_since_ms) in [
+        (EditBackdated, 6, NOON_MS + 1),
+        (EditBackdated, 7, NOON_MS + 1),
+        (EditAsNextOwner, 8, NOON_MS + 2),
+    ] {
+        if does(evasion) {
+            let edit = SendItem {
+                owner_since_ms,
+                ..edit(number)
+            };
+            shard.send_one(EVE, chat, edit).ok();
+        }
+    }
+    if does(DeleteFirst) {
+        let deletion = SendItem {
+            body: "".into(),
+            ..revision(9, Relation::Deletion, EVE, seq)
+        };
+        shard.accept(EVE, chat, deletion);
     }
     if does(RemoveDevice) {
         shard.add(EVE, "tablet");
         shard.execute(remove_device(EVE, "phone")).unwrap();
     }
     shard.drain_outbox();
-    change_file(shard, Step::Share(chat.into()));
+    change_file(shard, Step::Share(reader.into()));
     if does(RegisterAgain) {
         shard.apply_one(pin_request(1, 1));
         register(shard, with_correct_pin(1, 1)).unwrap();
@@ -216,6 +266,16 @@ fn deletion_removes_text_and_file_whatever_the_author_does() {
         assert_eq!(state, (1, false, false, 0), "{chat} {evasions:?}");
         assert_counters_match_rows(&shard);
     }
+}
+
+/// Some clients show an edit of an unknown message as a new one.
+#[test]
+fn direct_edit_can_be_deleted_by_its_own_seq() {
+    let mut shard = club();
+    let seq = shard.accept(EVE, ANN, revision(1, Relation::Edit, EVE, 1 << 52));
+    shard.execute(delete_reported(ANN, EVE, seq)).unwrap();
+    shard.drain_outbox();
+    assert!(!has_body(&shard));
 }
 
 #[test]
@@ -314,11 +374,7 @@ fn withdrawal_takes_only_the_senders_undelivered_messages() {
             ..Send::default()
         });
         shard.accept(EVE, CLUB, message(1, "hello"));
-        let deletion = SendItem {
-            body: "".into(),
-            ..revision(3, Relation::Deletion, EVE, seq + 99)
-        };
-        shard.accept(EVE, "bob", deletion);
+        shard.accept(EVE, "bob", revision(3, Relation::Deletion, EVE, seq + 99));
         shard.drain_outbox();
         assert_eq!(shard.execute(withdraw(EVE)), Err(Code::Invalid));
         if is_erased {
