@@ -25,10 +25,7 @@ const [startCommand, commands, expected] = [
 ].map((match) => match[1])
 
 const devArgs = [
-  ...startCommand
-    .trim()
-    .split(' ')
-    .slice(1),
+  ...startCommand.trim().split(' ').slice(1),
   '--base-port',
   basePort,
   '--web',
