@@ -73,6 +73,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".roost.storage.v1.SendItem.relates_to")
         .boxed(".roost.storage.v1.SendItem.last_removal")
         .boxed(".roost.storage.v1.SendItem.rejection")
+        .boxed(".roost.storage.v1.SendItem.status_of")
         .boxed(".roost.storage.v1.Ack.read")
         // Boxed because it is set only for devices with a push target.
         .boxed(".roost.storage.v1.Device.silent")

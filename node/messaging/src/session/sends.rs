@@ -417,7 +417,7 @@ impl Sends {
                 content_hash: send.content_hash,
                 urgent: send.urgent,
                 relates_to: send.relates_to,
-                status_of: send.status_of,
+                status_of: send.status_of.map(Box::new),
                 last_removal: send.last_removal,
                 excluded: send.excluded,
                 after_order,

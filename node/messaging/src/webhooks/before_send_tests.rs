@@ -87,7 +87,7 @@ async fn each_verdict_applies_to_its_message() {
         ..text(body)
     };
     let query = SendItem {
-        status_of: Some(Cursor::default()),
+        status_of: Some(Box::default()),
         ..text("query")
     };
     let deletion = related(Relation::Deletion, "");

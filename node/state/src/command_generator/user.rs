@@ -61,7 +61,7 @@ impl Generator<'_> {
             owner_since_ms: if self.rarely() { self.now_ms } else { 0 },
             relates_to: self.rarely().then(|| Box::new(self.reference(from))),
             content_hash: self.number_below(3),
-            status_of: self.rarely_with(Self::cursor),
+            status_of: self.rarely_with(Self::cursor).map(Box::new),
             last_removal: self.rarely().then(|| self.cursor()).flatten().map(Box::new),
             excluded: self.rarely_with(Self::accounts),
             after_order: self.rarely_with(|it| first_ref(now + it.number_below(1_000))),

@@ -129,7 +129,7 @@ impl Sending<'_> {
             validate_message_id(&item.id).is_ok() && !failpoints::is_enabled(Failpoint::NoDedup);
         let duplicate = is_searched.then(|| pair.find(&item.id, ctx.today()));
         let (old_segment, duplicate) = duplicate.transpose()?.flatten().unzip();
-        if let Some(message_ref) = item.status_of {
+        if let Some(&message_ref) = item.status_of.as_deref() {
             let row = duplicate
                 .or_else(|| self.lost_response(ctx, message_ref))
                 .ok_or_else(id_too_old)?;

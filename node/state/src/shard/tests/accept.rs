@@ -2,7 +2,7 @@
 
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{ChargeLookups, Send, SendItem, SweepDedupEntries, outcome};
-use roost_proto::v1::{Code, Cursor, Status};
+use roost_proto::v1::{Code, Status};
 
 use crate::testing::shard_fixture::*;
 
@@ -35,7 +35,7 @@ fn status_query_is_never_accepted_as_message() {
     let mut shard = Shard::new();
     let status_query = |position| SendItem {
         id: item(position).id,
-        status_of: Some(Cursor::default()),
+        status_of: Some(Box::default()),
         ..SendItem::default()
     };
     let rows_before = shard.rows();

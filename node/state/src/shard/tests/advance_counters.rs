@@ -13,10 +13,10 @@ use crate::time::first_ref;
 fn status_query(number: u64, seq: u64) -> SendItem {
     SendItem {
         id: item(number).id,
-        status_of: Some(Cursor {
+        status_of: Some(Box::new(Cursor {
             incarnation: 1,
             seq,
-        }),
+        })),
         ..SendItem::default()
     }
 }

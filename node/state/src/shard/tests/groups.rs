@@ -1033,7 +1033,7 @@ fn message_resent_after_a_restore_keeps_its_order() {
             ..item(position)
         };
         let query = SendItem {
-            status_of: cursor_at(lost),
+            status_of: cursor_at(lost).map(Box::new),
             ..item(position)
         };
         let responses = shard.send(Send {

@@ -19,7 +19,7 @@ const ANN: &str = "+4915100000001";
 const CLUB: &str = "group.club";
 const FILE: &str = "a";
 
-/// What an author can do to keep a message or its file available.
+/// An attempt by an author to keep a message or its file available.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Evasion {
     SendFileBefore,

@@ -65,7 +65,7 @@ fn from_alice(items: Vec<SendItem>) -> Send {
 
 fn status(shard: &mut Shard, position: u64) -> Status {
     let query = SendItem {
-        status_of: cursor_at(ref_at(position)),
+        status_of: cursor_at(ref_at(position)).map(Box::new),
         ..message(position)
     };
     shard.send_one(ALICE, BOB, query).unwrap()

@@ -163,7 +163,7 @@ impl World {
         let guessed = (0..16).map(|_| ("guess".into(), self.guess_ref(rng)));
         let items = real.chain(guessed).map(|(id, message_ref)| SendItem {
             id,
-            status_of: Some(message_ref),
+            status_of: Some(Box::new(message_ref)),
             ..SendItem::default()
         });
         let items = items.collect();
