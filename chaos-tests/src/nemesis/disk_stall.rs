@@ -42,6 +42,9 @@ const SLOW_SCRIPT: &str = r#"
 /// latency.
 const SLOW_PROBES: usize = 15;
 const SLOW_MEDIAN_INCREASE: Duration = Duration::from_millis(10);
+/// Maximum number of measurements of a slow disk. One takes less than a second, for much of which a
+/// busy machine may not schedule the process that freezes the disk.
+const SLOW_MEASUREMENTS_MAX: usize = 4;
 /// Delay between probe writes, so that they do not all hit the same phase of the freeze cycle.
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(23);
 
@@ -148,9 +151,15 @@ impl DiskStall {
     }
 
     async fn verify_slow(&self, ctx: &FaultContext) -> Result<String> {
-        let (median, max) = self.measure_write_latency(ctx).await?;
         let node = self.node;
         let baseline_latency = self.baseline_latency;
+        let (mut median, mut max) = (Duration::ZERO, Duration::ZERO);
+        for _ in 0..SLOW_MEASUREMENTS_MAX {
+            (median, max) = self.measure_write_latency(ctx).await?;
+            if median >= baseline_latency + SLOW_MEDIAN_INCREASE {
+                break;
+            }
+        }
         ensure!(
             median >= baseline_latency + SLOW_MEDIAN_INCREASE,
             "the median latency of a synced write on node {node} is {median:?}; before the fault \
