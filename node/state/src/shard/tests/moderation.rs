@@ -240,10 +240,11 @@ fn abuse(shard: &mut Shard, chat: &str, does: impl Fn(Evasion) -> bool) -> u64 {
     seq
 }
 
-/// Covers every combination of up to three evasions.
+/// Covers every combination of up to two evasions, or three in a full run.
 #[test]
 fn deletion_removes_text_and_file_whatever_the_author_does() {
-    let combinations = (0..1_u32 << EVASIONS.len()).filter(|bits| bits.count_ones() <= 3);
+    let count_max = 2 + u32::from(crate::testing::is_full_run());
+    let combinations = (0..1_u32 << EVASIONS.len()).filter(|bits| bits.count_ones() <= count_max);
     for (bits, chat) in combinations.flat_map(|bits| [(bits, ANN), (bits, CLUB)]) {
         let evasions = (0..).zip(EVASIONS).filter(|(bit, _)| bits >> bit & 1 == 1);
         let evasions: Vec<_> = evasions.map(|(_, evasion)| evasion).collect();
