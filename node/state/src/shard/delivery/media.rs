@@ -279,15 +279,13 @@ fn find_unindexed(
     deletion: &Envelope,
     (scope, seq): (UserHash, u64),
 ) -> Result<Vec<String>, Error> {
-    // A group does not name an author who has left, and a former member has no member number.
-    let is_named = (deletion.relates_to.as_ref()).is_some_and(|it| user == it.author);
-    let is_author = is_named || deletion.member == 0;
+    // Only a named author loses a file that the message may not have had.
+    let is_author = (deletion.relates_to.as_ref()).is_some_and(|it| user == it.author);
     let mut ids = Vec::new();
     for row in ctx.txn.scan(rows::Media, user).take(SCAN_FILES_MAX) {
         let ((_, id), media) = row?;
         let is_listed = |it: &FileMessage| it.conversation_hash == scope.0[..] && it.seq == seq;
-        let may_be_for_chat = is_author || ["", &deletion.group].contains(&&media.reader[..]);
-        if media.messages.iter().any(is_listed) || media.has_unlisted_messages && may_be_for_chat {
+        if media.messages.iter().any(is_listed) || media.has_unlisted_messages && is_author {
             ids.push(id);
         }
     }

@@ -10,7 +10,7 @@
 
 use roost_base::ids::{UserId, UserRef};
 use roost_proto::storage::change_group::Action;
-use roost_proto::storage::{AccessList, AccessRow, GroupEdit, Membership, Restriction};
+use roost_proto::storage::{AccessList, AccessRow, GroupEdit, Membership, Recipient, Restriction};
 use roost_proto::v1::{Code, Cursor, Envelope, Kind, Reference, Relation};
 
 use super::former_members;
@@ -193,7 +193,14 @@ pub(crate) fn delete_message(
         (members, Membership::Unchanged),
         (former_members, Membership::Former),
     ] {
-        outbox::enqueue_group_message(ctx, &to, &envelope, notices::TTL_MS, membership)?;
+        // The author's shard needs the name to find the file, but later members must not learn it.
+        let is_author = |it: &Recipient| Some(&it.user[..]) == reported_author;
+        let (author, others): (Vec<_>, Vec<_>) = to.into_iter().partition(is_author);
+        let mut named = envelope.clone();
+        named.relates_to.get_or_insert_default().author = reported_author.unwrap_or("").to_owned();
+        for (to, envelope) in [(author, &named), (others, &envelope)] {
+            outbox::enqueue_group_message(ctx, &to, envelope, notices::TTL_MS, membership)?;
+        }
     }
     if let Some(mut receipts) = receipts {
         (receipts.is_deleted, receipts.deleted_ms) = (true, ctx.now());

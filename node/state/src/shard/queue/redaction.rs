@@ -28,9 +28,9 @@ pub(crate) fn authorize(from: UserRef<'_>, item: &SendItem) -> Result<(), Reject
 }
 
 /// Whether `message` edits a direct message that went to another owner of the recipient's id, or
-/// that an earlier owner of the sender's id has edited. Such an edit is dropped, because its text is
-/// not meant for the recipient, or devices would ignore it. Any other edit supersedes the previous
-/// one, so a deletion has only one edit to find.
+/// that an earlier owner of the sender's id has edited. Such an edit is dropped, because its text
+/// is not meant for the recipient, or devices would ignore it. Any other edit supersedes the
+/// previous one, so a deletion has only one edit to find.
 pub(crate) fn is_edit_across_owners(
     ctx: &Context<'_>,
     user: &Account<'_>,
@@ -94,8 +94,8 @@ pub(crate) fn redact(
     Ok(())
 }
 
-/// Whether a message is a bot's edit. A bot streams its answer as a series of edits, so a superseded
-/// one does not even leave a placeholder, or a long answer would fill an offline user's queue.
+/// Whether a message is a bot's edit. A bot streams its answer as a series of edits, so a
+/// superseded one leaves no placeholder, or a long answer would fill an offline user's queue.
 fn is_streamed_edit(message: &Envelope) -> bool {
     message_index::edited_ref(message).is_some() && UserRef::new(&message.from).is_service()
 }

@@ -280,6 +280,21 @@ fn direct_edit_can_be_deleted_by_its_own_seq() {
 }
 
 #[test]
+fn deletion_spares_the_files_of_other_users() {
+    for leavers in [&["bob"][..], &["bob", EVE]] {
+        let mut shard = club();
+        abuse(&mut shard, CLUB, |it| it == Evasion::SendFileOftenBefore);
+        let seq = shard.accept("bob", CLUB, message(1, "reported"));
+        for user in leavers {
+            remove_from_club(&mut shard, &[user]);
+        }
+        shard.execute(delete_reported(CLUB, "bob", seq)).unwrap();
+        shard.drain_outbox();
+        assert_eq!(shard.all(rows::Media).len(), 1, "{leavers:?}");
+    }
+}
+
+#[test]
 fn report_with_the_wrong_author_deletes_nothing() {
     let mut shard = club();
     let seq = shard.accept("bob", CLUB, message(1, "hello"));
