@@ -31,6 +31,24 @@ async function backButton(bob) {
   await bob.page.goForward()
 }
 
+/** Runs in a page. Keeps its next IndexedDB write transaction open until the page is frozen. */
+function prolongNextWriteUntilFrozen() {
+  const begin = IDBDatabase.prototype.transaction
+  let isFrozen = false
+  document.addEventListener('freeze', () => (isFrozen = true))
+  IDBDatabase.prototype.transaction = function (tables, mode, options) {
+    const transaction = begin.call(this, tables, mode, options)
+    if (mode !== 'readwrite') return transaction
+    IDBDatabase.prototype.transaction = begin
+    const prolong = () => {
+      globalThis.isWriting = true
+      if (!isFrozen) transaction.objectStore(tables[0]).count().onsuccess = prolong
+    }
+    transaction.objectStore(tables[0]).count().onsuccess = prolong
+    return transaction
+  }
+}
+
 async function twoTabs(first, bob) {
   const second = await first.openTab()
   // A draft follows the user to the other tab, and disappears from both tabs once it is sent.
@@ -45,9 +63,14 @@ async function twoTabs(first, bob) {
   await sendAndAwaitRead(bob, 'to both tabs')
   await first.expectTranscript(transcript)
 
-  // The browser freezes the first tab, which is the leader, while Ann uses the second.
+  // The browser freezes the first tab, which is the leader, while it is storing a message.
   const session = await first.page.createCDPSession()
+  await first.page.evaluate(prolongNextWriteUntilFrozen)
+  await bob.sendText('during a write')
+  transcript.push('during a write')
+  await first.until(() => globalThis.isWriting)
   await session.send('Page.setWebLifecycleState', { state: 'frozen' })
+  await second.waitForText('during a write')
   await sendAndAwaitRead(second, 'while a tab is frozen')
   await sendAndAwaitRead(bob, 'to the active tab')
   await session.send('Page.setWebLifecycleState', { state: 'active' })

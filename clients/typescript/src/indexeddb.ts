@@ -41,15 +41,21 @@ async function connect(name: string): Promise<IDBPDatabase> {
 class IndexedDbStore implements Store {
   readonly #closed = new AbortController()
   readonly #activeTransactions = new Set<Transaction>()
-  /** Set while the page is in the back/forward cache. Resolves when the page is shown again. */
+  /** Set while the page is frozen or in the back/forward cache. Resolves when it runs again. */
   #suspension?: Promise<unknown>
 
   constructor(
     private readonly name: string,
     private database: IDBPDatabase,
   ) {
-    globalThis.addEventListener?.('pagehide', ({ persisted }) => persisted && this.#suspend(), {
-      signal: this.#closed.signal,
+    const { signal } = this.#closed
+    globalThis.addEventListener?.(
+      'pagehide',
+      ({ persisted }) => persisted && this.#suspendUntil(globalThis, 'pageshow'),
+      { signal },
+    )
+    globalThis.document?.addEventListener('freeze', () => this.#suspendUntil(document, 'resume'), {
+      signal,
     })
   }
 
@@ -87,20 +93,20 @@ class IndexedDbStore implements Store {
   }
 
   /**
-   * Aborts running transactions when the page enters the back/forward cache. WebKit would keep them
-   * open, which blocks the database for all other pages.
+   * Aborts running transactions when the page stops running, and starts none until `event`. The
+   * browser would keep them open, which blocks the database for all other pages.
    */
-  #suspend(): void {
-    this.#suspension = new Promise((resolve) =>
-      addEventListener('pageshow', resolve, { once: true }),
+  #suspendUntil(target: EventTarget, event: string): void {
+    this.#suspension ??= new Promise((resolve) =>
+      target.addEventListener(event, resolve, { once: true }),
     ).then(() => (this.#suspension = undefined))
     for (const transaction of this.#activeTransactions)
       if (abort(transaction)) this.#activeTransactions.delete(transaction)
   }
 
   /**
-   * Runs `fn` in a transaction. If `#suspend` aborts the transaction, `fn` is run again when the
-   * page is restored.
+   * Runs `fn` in a transaction. If `#suspendUntil` aborts the transaction, `fn` is run again when
+   * the page resumes.
    */
   async #run<Result>(
     mode: 'readonly' | 'readwrite',
