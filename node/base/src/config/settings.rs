@@ -279,8 +279,8 @@ section! {
         secret_file: PathBuf = PathBuf::new();
         /// Time after which a call counts as failed.
         timeout_ms: u64 = 2 * SECOND, within 10..=8 * SECOND;
-        /// Handling of the messages of a failed call: `wait` keeps them on the sender's device until
-        /// the hook answers, and `pass` accepts them unchecked.
+        /// Handling of the messages of a failed call: `wait` keeps them on the sender's device
+        /// until the hook answers, and `pass` accepts them unchecked.
         on_failure: HookFailure = HookFailure::Wait;
     }
 }
