@@ -432,7 +432,7 @@ impl HistoryIndex {
             acks.any(|(_, ack)| ack.time < reported_at && ack.covers(position))
         });
         // A sender reaches its quota when the queue is half full.
-        acked_elsewhere && self.count_messages_before(&device.user, reported_at) >= max / 2
+        acked_elsewhere && self.count_entries_before(&device.user, reported_at) >= max / 2
     }
 
     fn skip_reported_at(&self, device: &Device, position: MessageRef) -> Option<EventTime> {
@@ -448,12 +448,13 @@ impl HistoryIndex {
         })
     }
 
-    /// Upper bound on the number of messages to a user that were accepted before `before`.
-    fn count_messages_before(&self, user: &str, before: EventTime) -> u64 {
-        let to_user = self.messages.iter().filter(|(key, _)| key.to == user);
-        let sent =
-            to_user.filter(|(_, message)| message.first_sent_at().is_some_and(|s| s < before));
-        sent.count() as u64
+    /// Upper bound on the number of entries that were added to a user's queue before `before`. A
+    /// message adds one to its recipient's queue, and a copy and two receipts to its sender's.
+    fn count_entries_before(&self, user: &str, before: EventTime) -> u64 {
+        let sent = (self.messages.iter())
+            .filter(|(_, message)| message.first_sent_at().is_some_and(|s| s < before));
+        sent.map(|(key, _)| u64::from(key.to == user) + 3 * u64::from(key.from.user == user))
+            .sum()
     }
 
     /// Returns a user's read marks for messages from `sender`.
