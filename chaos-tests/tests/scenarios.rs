@@ -9,9 +9,10 @@ use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::runner::fault_catalog::FAULTS;
 use roost_chaos_tests::runner::scenario;
 
-/// Half the default rate, because two scenarios run at a time. Each fault still lasts until the
-/// usual number of messages has been accepted.
-const RATE: &str = "--rate=500";
+/// A quarter of the default rate, so that two scenarios at a time do not saturate two slow CPUs. A
+/// starved cluster rightly reports that it is degraded. Each fault still lasts until the usual
+/// number of messages has been accepted.
+const RATE: &str = "--rate=250";
 
 macro_rules! scenarios {
     ($($test:ident = $scenario:literal,)*) => {
