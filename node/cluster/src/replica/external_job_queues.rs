@@ -5,6 +5,7 @@ use roost_base::ids::ShardId;
 use roost_proto::accounts::PushService;
 use roost_proto::storage::{Job, JobId, job};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 /// Maximum number of jobs queued for one service's worker, across all shards that this node leads.
 /// Additional jobs stay in their shards' timers.
@@ -19,6 +20,19 @@ pub struct ExternalJob {
     pub id: JobId,
     /// The work to do and the number of failed attempts.
     pub job: Job,
+    /// Shard time at which the job was dispatched, in milliseconds, and the same moment on the
+    /// monotonic clock.
+    pub dispatched_at: (u64, Instant),
+}
+
+impl ExternalJob {
+    /// Returns the current shard time in milliseconds. Deadlines and retries must use it, because
+    /// this node's wall clock may be wrong.
+    #[must_use]
+    pub fn now_ms(&self) -> u64 {
+        let (time_ms, instant) = self.dispatched_at;
+        time_ms.saturating_add(instant.elapsed().as_millis() as u64)
+    }
 }
 
 /// One end of each worker's queue. Every service has its own queue, so that an outage of one

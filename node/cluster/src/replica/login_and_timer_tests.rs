@@ -100,7 +100,8 @@ async fn job_is_redispatched_only_after_timeout() {
     assert!(matches!(&first.job.job, Some(Job::SendPin(pin)) if pin.user == PHONE));
     tokio::time::sleep(std::time::Duration::from_secs(50)).await;
     assert!(receiver.try_recv().is_err());
-    assert_eq!(receiver.recv().await, Some(first.clone()));
+    let second = receiver.recv().await.unwrap();
+    assert_eq!((second.id, &second.job), (first.id, &first.job));
     let finish = FinishJob {
         job: Some(first.id),
         ..FinishJob::default()

@@ -117,6 +117,7 @@ fn dispatch(replica: &Replica, dispatched: &mut DispatchTimes, id: JobId, job: J
         shard: replica.shard(),
         id,
         job,
+        dispatched_at: (replica.clock.now_ms(), Instant::now()),
     };
     if queue.try_send(external_job).is_ok() {
         dispatched.insert(key, Instant::now());

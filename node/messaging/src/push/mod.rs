@@ -195,16 +195,10 @@ impl PushHandler {
         }
     }
 
-    /// Estimates shard time, which may be ahead of the wall clock. The result is never earlier than
-    /// the job's due time.
-    fn now_ms(&self, job: &ExternalJob) -> u64 {
-        (self.router.context.wall_clock)().max(job.id.due_ms)
-    }
-
     /// Makes one attempt to send the notification.
     async fn send(&self, job: &ExternalJob, wake: &SendPush) -> Result<(), Error> {
         let target = wake.target.as_ref().ok_or(Error::InvalidToken)?;
-        let remaining_ms = wake.expires_ms.saturating_sub(self.now_ms(job));
+        let remaining_ms = wake.expires_ms.saturating_sub(job.now_ms());
         let notification = Notification {
             user: &wake.user,
             target,
@@ -222,7 +216,7 @@ impl JobHandler for PushHandler {
             return AttemptOutcome::Finished;
         };
         let send_result = self.send(job, wake).await;
-        let now_ms = self.now_ms(job);
+        let now_ms = job.now_ms();
         let service = self.service.as_str_name();
         let (result, outcome) = match &send_result {
             Ok(()) => {

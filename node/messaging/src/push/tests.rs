@@ -340,6 +340,7 @@ async fn retries_later_when_service_is_down() {
     let services = Arc::new(PushClients::load(&settings).unwrap());
     let handler = PushHandler::new(Arc::clone(&router), services, PushService::Webhook);
     let job = ExternalJob {
+        dispatched_at: (NOON_MS, tokio::time::Instant::now()),
         shard: SHARD,
         id: JobId {
             due_ms: NOON_MS,
@@ -359,14 +360,14 @@ async fn retries_later_when_service_is_down() {
         },
     };
     let (sender, jobs) = mpsc::channel(1);
-    sender.send(job).await.unwrap();
+    sender.send(job.clone()).await.unwrap();
     drop(sender);
     Worker::new(router, handler).run(jobs).await;
     let commands = peers.proposed_commands();
     let [roost_proto::storage::command::Command::FinishJob(finish)] = &commands[..] else {
         panic!("expected exactly one command: {commands:?}");
     };
-    assert_eq!(finish.retry_at_ms, NOON_MS + FIRST_RETRY_MS);
+    assert!((NOON_MS..=job.now_ms()).contains(&(finish.retry_at_ms - FIRST_RETRY_MS)));
     let mut calls = 0;
     while let Ok((_, body)) = server.requests.try_recv() {
         let payload: Value = serde_json::from_str(&body).unwrap();

@@ -42,7 +42,7 @@ impl SmsHandler {
     }
 
     async fn send(&self, job: &ExternalJob, pin: &SendPin) -> Result<(), Error> {
-        if expires_ms(&job.job).is_none_or(|expires_ms| self.now_ms(job) >= expires_ms) {
+        if expires_ms(&job.job).is_none_or(|expires_ms| job.now_ms() >= expires_ms) {
             return Err(Error::Expired);
         }
         let provider = self.provider.as_ref().ok_or(Error::NoProvider)?;
@@ -62,12 +62,6 @@ impl SmsHandler {
         };
         provider.send(&sms, (context.wall_clock)()).await
     }
-
-    /// Estimates shard time, which may be ahead of the wall clock. The result is never earlier than
-    /// the job's due time.
-    fn now_ms(&self, job: &ExternalJob) -> u64 {
-        (self.router.context.wall_clock)().max(job.id.due_ms)
-    }
 }
 
 impl JobHandler for SmsHandler {
@@ -76,7 +70,7 @@ impl JobHandler for SmsHandler {
             return AttemptOutcome::Finished;
         };
         let send_result = self.send(job, pin).await;
-        let now_ms = self.now_ms(job);
+        let now_ms = job.now_ms();
         let Err(error) = send_result else {
             let delay_ms = now_ms.saturating_sub(pin.requested_ms);
             metrics::SMS_DELAY.handle().record(delay_ms as f64 / 1000.0);

@@ -20,6 +20,8 @@ use super::*;
 use crate::jobs::Worker;
 
 const PHONE: &str = "+4915100000001";
+/// The shard's time. The node's wall clock shows noon, so it is an hour ahead.
+const NOW_MS: u64 = NOON_MS - 3_600_000;
 
 fn test_sms() -> SmsMessage {
     SmsMessage {
@@ -139,12 +141,13 @@ async fn unresponsive_provider_times_out() {
     assert!(!format!("{:#}", anyhow::Error::from(error)).contains(&url));
 }
 
-/// Returns a job whose PIN was requested `age_ms` before noon and that has failed `failures` times.
+/// Returns a job whose PIN was requested `age_ms` ago and that has failed `failures` times.
 fn job(age_ms: u64, failures: u32) -> ExternalJob {
     ExternalJob {
         shard: SHARD,
+        dispatched_at: (NOW_MS, tokio::time::Instant::now()),
         id: JobId {
-            due_ms: NOON_MS - age_ms,
+            due_ms: NOW_MS - age_ms,
             number: 1,
         },
         job: Job {
@@ -152,7 +155,7 @@ fn job(age_ms: u64, failures: u32) -> ExternalJob {
             job: Some(job::Job::SendPin(SendPin {
                 user: PHONE.to_owned(),
                 request_secret_hash: bytes::Bytes::from_static(&[10; 32]),
-                requested_ms: NOON_MS - age_ms,
+                requested_ms: NOW_MS - age_ms,
             })),
         },
     }
@@ -196,10 +199,10 @@ async fn delivers_pin_after_retry() {
     let provider = || Some(provider(&settings));
     sink.reject_next(503);
     let retry_at_ms = run_job(provider(), job(1_000, 0)).await;
-    assert_eq!(retry_at_ms, NOON_MS + RETRY_DELAY_MS);
+    assert!((NOW_MS + RETRY_DELAY_MS..NOON_MS).contains(&retry_at_ms));
     assert_eq!(run_job(provider(), job(1_000, 1)).await, 0);
     let sms = sink.next().await;
-    let pin = roost_base::auth::ClusterSecret::default().pin(PHONE, &[10; 32], NOON_MS - 1_000);
+    let pin = roost_base::auth::ClusterSecret::default().pin(PHONE, &[10; 32], NOW_MS - 1_000);
     assert_eq!(sms.to, PHONE);
     assert_eq!(
         sms.text,
@@ -212,9 +215,9 @@ async fn delivers_pin_after_retry() {
 #[tokio::test(start_paused = true)]
 async fn backoff_grows_until_pin_expires() {
     let retry = async |age_ms, failures| run_job(None, job(age_ms, failures)).await;
-    assert_eq!(retry(0, 0).await, NOON_MS + 5_000);
-    assert_eq!(retry(0, 3).await, NOON_MS + 40_000);
-    assert_eq!(retry(PIN_TTL_MS - 40_001, 3).await, NOON_MS + 40_000);
+    assert_eq!(retry(0, 0).await, NOW_MS + 5_000);
+    assert_eq!(retry(0, 3).await, NOW_MS + 40_000);
+    assert_eq!(retry(PIN_TTL_MS - 40_001, 3).await, NOW_MS + 40_000);
     assert_eq!(retry(PIN_TTL_MS - 40_000, 3).await, 0, "abandoned");
     assert_eq!(retry(PIN_TTL_MS, 0).await, 0, "expired");
 }

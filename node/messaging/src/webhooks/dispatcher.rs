@@ -296,9 +296,7 @@ impl JobHandler for Webhooks {
                 }
             },
         };
-        // Shard time may be ahead of the wall clock.
-        let now_ms = (self.dispatcher.sessions.router.context.wall_clock)().max(job.id.due_ms);
-        AttemptOutcome::RetryAt(now_ms.saturating_add(delay_ms + 1))
+        AttemptOutcome::RetryAt(job.now_ms().saturating_add(delay_ms + 1))
     }
 
     fn record_in_progress(&self, count: usize) {
