@@ -1,6 +1,7 @@
-//! Injects each fault once into a cluster under load. Every test runs the `chaos` binary in its own
-//! namespaces, so several can run at a time. Tests whose names start with `root_` require root.
-//! `ROOST_CHAOS_SEED` replaces the default seed.
+//! Injects faults into a cluster under load: `all` has each fault once, and `brief` the selection
+//! that CI runs. Every test runs the `chaos` binary in its own namespaces, so several can run at a
+//! time. Tests whose names start with `root_` require root. `ROOST_CHAOS_SEED` replaces the default
+//! seed.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,19 +16,31 @@ use roost_chaos_tests::runner::scenario;
 const RATE: &str = "--rate=250";
 
 macro_rules! scenarios {
-    ($($test:ident = $scenario:literal,)*) => {
-        const SCENARIOS: &[(&str, &str)] = &[$((stringify!($test), $scenario),)*];
-        $(
-            #[test]
-            #[ignore = "run with `cargo xtask test chaos`"]
-            fn $test() -> Result<()> {
-                run(stringify!($test), $scenario)
-            }
-        )*
+    ($suite:ident, $hint:literal: $($test:ident = $scenario:literal,)*) => {
+        mod $suite {
+            pub(super) const SCENARIOS: &[(&str, &str)] = &[$((stringify!($test), $scenario),)*];
+            $(
+                #[test]
+                #[ignore = $hint]
+                fn $test() -> anyhow::Result<()> {
+                    super::run(stringify!($test), $scenario)
+                }
+            )*
+        }
     };
 }
 
 scenarios! {
+    brief, "run with `cargo xtask test chaos`":
+    membership = "bootstrap-race+join+replace",
+    network = "hook-wait+partition-majority+one-way-out+large-packets-out+silent-connections",
+    operations = "history+shard-split+backup-restore",
+    processes = "sign-ups+pause-leader+rolling-restart+clock-years+known-loss-cases",
+    root_disks = "power-all+disk-full+disk-hangs+sync-errors+disk-wipe+flipped-log",
+}
+
+scenarios! {
+    all, "run with `cargo xtask test chaos-all`":
     accounts = "accounts",
     alerts = "alerts",
     connections = "connections",
@@ -47,15 +60,22 @@ scenarios! {
 #[test]
 fn scenarios_cover_every_fault() -> Result<()> {
     let mut missing: Vec<&str> = FAULTS.iter().map(|spec| spec.name).collect();
-    for (test, name) in SCENARIOS {
+    for (_, name) in all::SCENARIOS {
         let scenario = scenario::parse(name).context(*name)?;
-        ensure!(
-            scenario.requirements().root == test.starts_with("root_"),
-            "{test} must start with root_ if and only if it requires root"
-        );
         missing.retain(|fault| scenario.faults.iter().all(|spec| spec.name != *fault));
     }
     ensure!(missing.is_empty(), "no scenario injects {missing:?}");
+    Ok(())
+}
+
+#[test]
+fn names_tell_which_tests_require_root() -> Result<()> {
+    for (test, name) in [brief::SCENARIOS, all::SCENARIOS].concat() {
+        ensure!(
+            scenario::parse(name).context(name)?.requirements().root == test.starts_with("root_"),
+            "{test} must start with root_ if and only if it requires root"
+        );
+    }
     Ok(())
 }
 

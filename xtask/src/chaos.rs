@@ -27,8 +27,8 @@ const TOOLS: &[(&str, &str)] = &[
 const BINARIES: [&str; 3] = ["roost", "chaos", "native-sdk-device"];
 
 /// Scenarios for [`run_long`]: every fault, with all three-node faults on one cluster.
-const LONG_SCENARIOS: &str = "smoke+disk-space,wan,kill-half,kill-minority+pair+triple,accounts,\
-    alerts,membership,history+shard-split+mixed-versions+backup-restore";
+const LONG_SCENARIOS: &str = "smoke+disk-space,wan,kill-half,hook-wait+kill-minority,pair+triple,\
+    accounts,alerts,membership,history+shard-split+mixed-versions+backup-restore";
 /// The same faults with the opposite setting for server-side history.
 const HISTORY_SCENARIOS: &str = "history+smoke,history+accounts,shard-split+backup-restore";
 

@@ -56,8 +56,9 @@ impl Scenario {
     }
 }
 
-/// The scenario in which users sign up.
+/// The scenarios in which users sign up, also during the faults that they are joined with.
 const ACCOUNTS: &str = "accounts";
+const SIGN_UPS: &str = "sign-ups";
 /// The scenario that checks the alerts and dashboards, also for the faults that it is joined with.
 const ALERTS: &str = "alerts";
 /// The scenario that enables server-side history, also for the scenarios that it is joined with.
@@ -97,6 +98,11 @@ const SETS: &[(&str, &str, &[&str])] = &[
             "rolling-restart",
             "kill-all*2",
         ],
+    ),
+    (
+        SIGN_UPS,
+        "the workload of `accounts`, with fewer faults",
+        &["kill-leader", "isolate-leader", "kill-all"],
     ),
     (
         ALERTS,
@@ -267,7 +273,9 @@ pub fn parse(name: &str) -> Option<Scenario> {
     Some(Scenario {
         name: name.to_owned(),
         faults,
-        has_sign_ups: name.split('+').any(|part| part == ACCOUNTS),
+        has_sign_ups: name
+            .split('+')
+            .any(|part| [ACCOUNTS, SIGN_UPS].contains(&part)),
     })
 }
 

@@ -165,8 +165,8 @@ fn panel_links_open_the_named_runbook_section() -> Result<()> {
 /// Each alert fires when it should, and only then. Runs `promtool` on the test series stored next
 /// to the rules.
 #[tokio::test]
-#[ignore = "run with `cargo xtask test smoke process`"]
-async fn alert_rules_pass_promtool_tests() -> Result<()> {
+#[ignore = "run with `cargo xtask test slow`"]
+async fn alert_rules_pass_promtool_tests_slow() -> Result<()> {
     let mut test = Command::new("promtool");
     test.args(["test", "rules"]).arg(project_path(RULE_TESTS));
     test.kill_on_drop(true);
@@ -183,6 +183,18 @@ async fn alert_rules_pass_promtool_tests() -> Result<()> {
         "{stdout}{}",
         String::from_utf8_lossy(&output.stderr)
     );
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn alert_rules_are_valid_and_have_tests() -> Result<()> {
+    let mut check = Command::new("promtool");
+    check.args(["check", "rules"]).arg(project_path(RULES));
+    let output = check.kill_on_drop(true).output();
+    let output = with_timeout(STEP_TIMEOUT, "promtool to check the rules", output).await??;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{stderr}");
     let tests = read_file(RULE_TESTS)?;
     for alert in alerts(&read_file(RULES)?) {
         ensure!(

@@ -150,10 +150,10 @@ const CHECKS: &[Check] = &[
     },
     Check {
         name: "chaos",
-        description: "Each fault, injected into a cluster under load",
+        description: "The main faults of each kind, injected into a cluster under load",
         tier: Tier::Extended,
         prerequisite: Prerequisite::RocksDb,
-        run: nextest::scenarios,
+        run: |workspace, plan| nextest::scenarios(workspace, plan, "chaos"),
     },
     Check {
         name: "workflow",
@@ -178,7 +178,7 @@ const CHECKS: &[Check] = &[
     },
     Check {
         name: "chaos-long",
-        description: "Longer faults with other seeds, and an upgrade that changes formats",
+        description: "Every fault, held longer, and an upgrade that changes formats",
         tier: Tier::Full,
         prerequisite: Prerequisite::RocksDb,
         run: long_chaos,
@@ -198,6 +198,13 @@ const CHECKS: &[Check] = &[
         run: |workspace, _| {
             fuzz::run_all(&workspace.prepare(Profile::Fast)?, FUZZ_SECONDS).map(passed)
         },
+    },
+    Check {
+        name: "chaos-all",
+        description: "Each fault once, in less time than `chaos-long`",
+        tier: Tier::ByName,
+        prerequisite: Prerequisite::RocksDb,
+        run: |workspace, plan| nextest::scenarios(workspace, plan, "chaos-all"),
     },
     Check {
         name: "advisories",

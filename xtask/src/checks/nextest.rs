@@ -15,7 +15,14 @@ use crate::{chaos, sdk, web};
 /// The profile for the tests that need no setup. These are the tests without `#[ignore]`.
 const UNIT: &str = "unit";
 /// The profiles for the tests with `#[ignore]`.
-const SETUP_PROFILES: [&str; 5] = ["smoke", "simulation", "process", "chaos", "slow"];
+const SETUP_PROFILES: [&str; 6] = [
+    "smoke",
+    "simulation",
+    "process",
+    "chaos",
+    "chaos-all",
+    "slow",
+];
 
 /// Number of random simulation seeds in a full run.
 const FULL_SIMULATION_SEEDS: u64 = 1_000;
@@ -54,17 +61,17 @@ pub(super) fn slow(workspace: &Workspace, plan: &Plan) -> Result<()> {
     run(tests.env("ROOST_BIN", fast.build_roost()?))
 }
 
-/// Injects every fault once. Without root, faults that require root are skipped.
-pub(super) fn scenarios(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
+/// Runs the chaos scenarios of `profile`. Without root, faults that require root are skipped.
+pub(super) fn scenarios(workspace: &Workspace, plan: &Plan, profile: &str) -> Result<Outcome> {
     if !chaos::has_network_namespaces() {
         return Ok(skipped("network namespaces require root on this system"));
     }
     let fast = workspace.prepare(Profile::Fast)?;
-    let mut tests = tests(&fast, plan, "chaos")?;
+    let mut tests = tests(&fast, plan, profile)?;
     tests.args(["--test", "scenarios"]);
     if !is_root() {
         println!("skipped: faults that mount disks or limit memory; run as root");
-        tests.args(["--filterset", "not test(/^root_/)"]);
+        tests.args(["--filterset", "not test(/::root_/)"]);
     }
     run(tests.envs(chaos::prepare_environment(&fast)?)).map(passed)
 }
