@@ -339,11 +339,13 @@ async fn retries_later_when_service_is_down() {
     let router = router(&peers);
     let services = Arc::new(PushClients::load(&settings).unwrap());
     let handler = PushHandler::new(Arc::clone(&router), services, PushService::Webhook);
+    // The node's wall clock shows noon, so it is an hour ahead of the shard.
+    let now_ms = NOON_MS - 3_600_000;
     let job = ExternalJob {
-        dispatched_at: (NOON_MS, tokio::time::Instant::now()),
+        dispatched_at: (now_ms, tokio::time::Instant::now()),
         shard: SHARD,
         id: JobId {
-            due_ms: NOON_MS,
+            due_ms: now_ms,
             number: 1,
         },
         job: Job {
@@ -353,8 +355,8 @@ async fn retries_later_when_service_is_down() {
                 user: "+4915100000001".to_owned(),
                 target: Some(target(PushService::Webhook, "phone")),
                 kind: PushKind::Alert.into(),
-                scheduled_ms: NOON_MS,
-                expires_ms: NOON_MS + 86_400_000,
+                scheduled_ms: now_ms,
+                expires_ms: now_ms + 86_400_000,
                 resend_count: 0,
             })),
         },
@@ -367,7 +369,7 @@ async fn retries_later_when_service_is_down() {
     let [roost_proto::storage::command::Command::FinishJob(finish)] = &commands[..] else {
         panic!("expected exactly one command: {commands:?}");
     };
-    assert!((NOON_MS..=job.now_ms()).contains(&(finish.retry_at_ms - FIRST_RETRY_MS)));
+    assert!((now_ms..=job.now_ms()).contains(&(finish.retry_at_ms - FIRST_RETRY_MS)));
     let mut calls = 0;
     while let Ok((_, body)) = server.requests.try_recv() {
         let payload: Value = serde_json::from_str(&body).unwrap();
