@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use anyhow::Result;
 
 use crate::system_packages::path_with_node;
+use crate::wasm;
 use crate::workspace::{Profile, Workspace, run};
 
 /// Lockfile of the npm workspace, which contains the web app and the TypeScript SDK.
@@ -37,7 +38,8 @@ pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     }
     run(command(workspace, "node")?
         .arg("web/build.mjs")
-        .arg(&output_dir))?;
+        .arg(&output_dir)
+        .args(wasm::build(workspace)?))?;
     for profile in Profile::ALL {
         let link = workspace.target.join(profile.directory()).join("web");
         if !link.is_symlink() {

@@ -76,6 +76,9 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         status_of: None,
         last_removal: None,
         excluded: Vec::new(),
+        is_hidden: false,
+        keys_digest: None,
+        wrapped_keys: Default::default(),
     };
     let read = ReadMark {
         is_private: false,
@@ -87,7 +90,10 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         Frame::Hello(hello),
         Frame::Ping(Ping { nonce: u64::MAX }),
         Frame::Send(send),
-        Frame::Ack(Ack { cursor }),
+        Frame::Ack(Ack {
+            cursor,
+            unreadable: Vec::new(),
+        }),
         Frame::Read(read),
         Frame::ReceiptAck(ReceiptAck { revision: 4 }),
     ];
@@ -108,6 +114,7 @@ pub(crate) fn requests(input: &[u8]) {
     assert_round_trip::<accounts::RequestPinRequest>(input);
     assert_round_trip::<accounts::VerifyPinRequest>(input);
     assert_round_trip::<accounts::LinkDeviceRequest>(input);
+    assert_round_trip::<accounts::GetKeysRequest>(input);
     assert_round_trip::<accounts::RenameDeviceRequest>(input);
     assert_round_trip::<accounts::SetBlockedRequest>(input);
     assert_round_trip::<admin::AddDeviceRequest>(input);

@@ -9,6 +9,7 @@
 
 mod client_input;
 mod connection_preface;
+mod encryption;
 mod file_formats;
 #[cfg(test)]
 mod mutation_runner;
@@ -71,6 +72,11 @@ targets! {
     names: client_input::names, client_input::names_seeds, 2_000;
     /// XMPP streams, and the conversion of their messages.
     xmpp: roost_xmpp::fuzzing::xmpp_stream, roost_xmpp::fuzzing::xmpp_streams, 20_000;
+
+    // From the server, in the SDKs.
+
+    /// Encrypted messages, device records and the rows of a keyring.
+    encryption: encryption::run, encryption::seeds, 500;
 
     // From peers.
 

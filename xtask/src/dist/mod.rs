@@ -143,10 +143,12 @@ fn server(dist: &Dist<'_>) -> Result<()> {
 /// Builds the server, and collects its files where node/cli/Cargo.toml expects them.
 fn stage(workspace: &Workspace) -> Result<PathBuf> {
     let staged = empty_dir(workspace.target.join("release/package"))?;
-    run(Command::new("cp")
-        .arg("-R")
-        .arg(web::build(workspace)?)
-        .arg(&staged))?;
+    let web = web::build(workspace)?;
+    ensure!(
+        web.join("encryption.wasm").exists(),
+        "a release needs the WebAssembly module"
+    );
+    run(Command::new("cp").arg("-R").arg(web).arg(&staged))?;
     let binary = staged.join("roost");
     // Keep the symbols, for backtraces and profiles.
     run(Command::new("objcopy")
