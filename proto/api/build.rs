@@ -5,6 +5,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = || {
         tonic_prost_build::configure()
             .bytes(".")
+            .btree_map(".roost.v1.Send")
+            .btree_map(".roost.accounts.v1.ChatKeys")
             // Boxed because most messages leave these fields unset.
             .boxed(".roost.v1.Send.relates_to")
             .boxed(".roost.v1.Envelope.relates_to")

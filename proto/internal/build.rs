@@ -61,11 +61,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".roost.peer.v1.FileReport")
         .btree_map(".roost.peer.v1.MediaLookupResponse")
         .btree_map(".roost.storage.v1.FileRecipients")
+        .btree_map(".roost.storage.v1.SendItem")
         .extern_path(".roost.v1", "::roost_api::v1")
         .extern_path(".roost.accounts.v1", "::roost_api::accounts")
         // Boxed because they are large and rare, and would otherwise inflate every peer message.
         .boxed(".roost.peer.v1.ShardResponse.response.cluster")
         .boxed(".roost.peer.v1.MediaLookupResponse.media")
+        .boxed(".roost.peer.v1.AuthenticateResponse.keys")
         .boxed(".roost.peer.v1.ShardRequest.request.ephemeral")
         .boxed(".roost.peer.v1.Push.push.ephemeral")
         .boxed(".roost.peer.v1.Request.request.upload_shard")

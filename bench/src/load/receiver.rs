@@ -102,6 +102,7 @@ impl Receiver {
                 incarnation: entries.incarnation,
                 seq: self.last_seq,
             }),
+            unreadable: Vec::new(),
         }));
         Ok(())
     }

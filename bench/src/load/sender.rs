@@ -153,6 +153,9 @@ impl Sender {
             status_of: None,
             last_removal: None,
             excluded: Vec::new(),
+            is_hidden: false,
+            keys_digest: None,
+            wrapped_keys: Default::default(),
         }));
     }
 

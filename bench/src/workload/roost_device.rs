@@ -242,7 +242,10 @@ impl Attachment {
         if !self.is_ack_in_flight && self.received.seq > acked_seq {
             self.is_ack_in_flight = true;
             let cursor = Some(self.received);
-            self.session.send(Request::Ack(Ack { cursor }));
+            self.session.send(Request::Ack(Ack {
+                cursor,
+                unreadable: Vec::new(),
+            }));
         }
         self.queued_marks.retain(|from, mark| {
             let must_wait = mark.up_to.is_some_and(|cursor| cursor.seq > acked_seq)

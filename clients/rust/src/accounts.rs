@@ -128,6 +128,7 @@ impl Accounts {
             key: device.key(),
             lock: lock.to_owned(),
             server_key: Bytes::new(),
+            record: Default::default(),
         };
         let call = async |mut client: Stub, request| client.verify_pin(request).await;
         Ok(self.rpc.call(Stub::new, request, call).await?)

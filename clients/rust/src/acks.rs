@@ -126,6 +126,7 @@ impl Acks {
         self.in_flight = Some(cursor);
         Some(v1::Ack {
             cursor: Some(cursor.into()),
+            unreadable: Vec::new(),
         })
     }
 

@@ -251,6 +251,7 @@ impl Driver {
                 client: self.state.client_epoch(),
                 on_first_frame: true,
                 received_seqs: self.state.inbox.received_seqs(),
+                unreadable: Vec::new(),
             }),
             watch: self.options.watch,
             client: self.options.user_agent.clone(),

@@ -242,7 +242,7 @@ impl Delivery {
 pub fn message_text(envelope: &v1::Envelope) -> Option<String> {
     match Content::of(envelope) {
         Content::Post {
-            body: Body::Data | Body::Unsupported,
+            body: Body::Data | Body::Encrypted | Body::Unsupported,
             ..
         } => None,
         Content::Post {
@@ -297,6 +297,7 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
                 format_device(&device)
             )
         }
+        Ok(Some(NoticeKind::KeysChanged(_))) => "the keys of your devices have changed".to_owned(),
         Ok(Some(NoticeKind::ContactChanged(change))) => format_contact_notice(&change),
         Ok(Some(NoticeKind::BlockChanged(change))) => {
             if change.blocked {

@@ -179,6 +179,9 @@ impl Conversation {
             excluded: Vec::new(),
             after_order: 0,
             original_order: 0,
+            is_hidden: false,
+            keys_digest: None,
+            wrapped_keys: Default::default(),
         })
     }
 

@@ -31,7 +31,7 @@ pub enum Budget {
     Requests = 3,
     /// Writes to the user's own account and groups.
     Changes = 4,
-    /// Reads of other users' profiles and published items.
+    /// Reads of other users' profiles, keys and published items.
     Profiles = 5,
     /// PIN requests, including rejected ones.
     PinRequests = 6,
@@ -184,7 +184,7 @@ impl<'a> Cost<'a> {
 /// Cost of a frame: one unit of [`Budget::Messages`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessageCost {
-    /// Body size in bytes.
+    /// Size of the body and the wrapped keys, in bytes.
     pub bytes: usize,
     /// Whether the message is sent to a group.
     pub fans_out: bool,
@@ -195,7 +195,7 @@ pub struct MessageCost {
 pub fn frame_cost(frame: &Frame) -> Option<MessageCost> {
     match frame {
         Frame::Send(send) => Some(MessageCost {
-            bytes: send.body.len(),
+            bytes: send.content_bytes(),
             fans_out: UserId::is_group(&send.to),
         }),
         Frame::Read(_) | Frame::Ephemeral(_) => Some(MessageCost::default()),
@@ -221,6 +221,9 @@ pub fn query_cost<'a>(query: &'a Query) -> Cost<'a> {
     match query {
         Query::ReadProfile(read) => profile_read_cost(&read.user, &read.requester),
         Query::ReadPublishedItems(read) => profile_read_cost(&read.user, &read.requester),
+        Query::ReadKeys(read) => profile_read_cost(&read.user, &read.requester),
+        // Already charged to `FanOut`. The caller knows the group's members.
+        Query::ReadMemberKeys(_) => Cost::FREE.large(),
         Query::FindUsers(find) => {
             Cost::of(Budget::Requests).with_reveals(Reveals::Accounts(&find.users))
         }
@@ -381,6 +384,7 @@ pub fn command_policy(command: &Command) -> Policy<'_> {
             Policy::account_change(&set.user, set.by_device).requiring_time()
         }
         Command::SetPushTarget(set) => Policy::account_change(&set.user, set.by_device),
+        Command::PublishKeys(publish) => Policy::account_change(&publish.user, publish.by_device),
         Command::MergeChatStates(merge) => Policy::account_change(&merge.user, merge.by_device),
         Command::SetContact(set) => Policy::account_change(&set.user, set.by_device),
         // Does not reveal anything: a peer without an account is indistinguishable from one who

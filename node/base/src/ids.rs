@@ -195,6 +195,13 @@ impl<'a> UserRef<'a> {
         UserId::is_phone_user(self.0)
     }
 
+    /// Whether this is the address of a group that is encrypted end to end.
+    #[inline]
+    #[must_use]
+    pub fn is_encrypted_group(self) -> bool {
+        self.0.starts_with(roost_api::encryption::GROUP_PREFIX)
+    }
+
     /// Whether this is an app group's address.
     #[inline]
     #[must_use]

@@ -167,7 +167,7 @@ fn decode_stanza(envelope: &Envelope) -> Option<Stanza> {
         Content::Post { body, .. } => match body {
             Body::Data if !is_stanza => return None,
             Body::Redacted => return Some(text_only(REDACTED_TEXT)),
-            Body::Unsupported => return Some(text_only(UNSUPPORTED_TEXT)),
+            Body::Encrypted | Body::Unsupported => return Some(text_only(UNSUPPORTED_TEXT)),
             // The file has no link; see `to_link_message`.
             Body::File(_) => return Some(text_only(&message_text(envelope)?)),
             Body::Text(_) | Body::Custom(_) | Body::Data => {}

@@ -23,6 +23,7 @@ const LABEL_BYTES_MAX: usize = 1_024;
 /// The largest integer that JavaScript represents exactly.
 const FILE_BYTES_MAX: u64 = (1 << 53) - 1;
 const DIGEST_BYTES: usize = 32;
+const KEY_BYTES: usize = 32;
 const THUMBNAIL_BYTES_MAX: usize = 64 << 10;
 const WAVEFORM_LENGTH_MAX: usize = 64;
 /// Larger declared dimensions are treated as unknown.
@@ -33,8 +34,11 @@ const EMOJI_LENGTH_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 240;
 const NAME_TAIL_BYTES: usize = 40;
 
+const NOT_TEXT: Invalid = Invalid("a reaction, edit or deletion must be text");
+
 /// The meaning of a message.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "most messages are posts")]
 pub enum Content {
     /// A new message in the chat.
     Post {
@@ -47,7 +51,8 @@ pub enum Content {
     Edit { target: Target, text: String },
     /// Deletes a message for everyone.
     Deletion { target: Target },
-    /// A redacted message that needs no placeholder, such as an edit that a later one replaces.
+    /// A redacted or encrypted message that needs no placeholder, such as an edit that a later one
+    /// replaces.
     Superseded,
 }
 
@@ -64,6 +69,8 @@ pub enum Body {
     Data,
     /// A placeholder for a message that was edited or deleted. That edit or deletion follows.
     Redacted,
+    /// A message that is encrypted end to end, and has not been decrypted.
+    Encrypted,
     /// A message that is invalid, or that only a newer version understands.
     Unsupported,
 }
@@ -120,9 +127,8 @@ impl Content {
         let text = |body| match body {
             Body::Text(text) => Ok(text),
             Body::Data if kind == Kind::Stanza => Ok(String::new()),
-            Body::File(_) | Body::Custom(_) | Body::Data | Body::Redacted | Body::Unsupported => {
-                Err(Invalid("a reaction, edit or deletion must be text"))
-            }
+            Body::File(_) | Body::Custom(_) | Body::Data => Err(NOT_TEXT),
+            Body::Redacted | Body::Encrypted | Body::Unsupported => Err(NOT_TEXT),
         };
         match reference.relation() {
             Relation::Unspecified => Err(Invalid("unknown relation")),
@@ -153,10 +159,28 @@ impl Content {
                 envelope.kind() == Kind::Data || envelope.is_hidden,
                 relates_to,
             )
+        } else if envelope.kind() == Kind::Encrypted {
+            Self::encrypted(envelope.is_hidden, relates_to)
         } else {
             Self::parse(envelope.kind(), &envelope.body, relates_to)
         };
         content.unwrap_or(Self::UNSUPPORTED)
+    }
+
+    /// Parses the fields that an encrypted message has in plaintext. Only its sender can vouch for
+    /// its relation, so the result has none.
+    ///
+    /// # Errors
+    /// Fails if the reference is malformed, or is that of a deletion.
+    pub fn encrypted(is_hidden: bool, relates_to: Option<&Reference>) -> Result<Self, Invalid> {
+        match Self::redacted(is_hidden, relates_to)? {
+            Self::Post { .. } => Ok(Self::Post {
+                body: Body::Encrypted,
+                reply_to: None,
+            }),
+            Self::Deletion { .. } => Err(Invalid("a deletion must not be encrypted")),
+            Self::Reaction { .. } | Self::Edit { .. } | Self::Superseded => Ok(Self::Superseded),
+        }
     }
 
     fn redacted(is_hidden: bool, relates_to: Option<&Reference>) -> Result<Self, Invalid> {
@@ -180,7 +204,7 @@ impl Content {
                 Body::Text(text) => text,
                 Body::File(file) => &file.caption,
                 Body::Custom(custom) => &custom.text,
-                Body::Data | Body::Redacted | Body::Unsupported => "",
+                Body::Data | Body::Redacted | Body::Encrypted | Body::Unsupported => "",
             },
             Self::Reaction { emoji: text, .. } | Self::Edit { text, .. } => text,
             Self::Deletion { .. } | Self::Superseded => "",
@@ -230,6 +254,11 @@ pub fn validate_file(mut file: File) -> Result<File, Invalid> {
     require(
         [0, DIGEST_BYTES].contains(&file.digest.len()),
         "a digest must be a SHA-256",
+    )?;
+    require(
+        file.key.is_empty()
+            || file.key.len() == KEY_BYTES && file.size > 0 && !file.digest.is_empty(),
+        "an encrypted file must have a 32-byte key, a size and a digest",
     )?;
     require(
         file.thumbnail.len() <= THUMBNAIL_BYTES_MAX,
@@ -314,7 +343,7 @@ fn parse_body(kind: Kind, body: &Bytes) -> Result<Body, Invalid> {
                 None => Body::Text(stanza.text),
             }
         }
-        Kind::Unspecified | Kind::Notice => return Err(Invalid("unknown kind")),
+        Kind::Unspecified | Kind::Notice | Kind::Encrypted => return Err(Invalid("unknown kind")),
     })
 }
 

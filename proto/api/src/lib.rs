@@ -5,6 +5,7 @@ pub mod app_ids;
 pub mod chat_state;
 pub mod codec;
 pub mod content;
+pub mod encryption;
 pub mod status;
 pub mod tls;
 

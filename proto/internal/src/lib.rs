@@ -8,7 +8,7 @@ mod user_row;
 pub use roost::admin::v1 as admin;
 pub use roost::peer::v1 as peer;
 pub use roost::storage::v1 as storage;
-pub use roost_api::{accounts, chat_state, codec, content, status, tls, v1};
+pub use roost_api::{accounts, chat_state, codec, content, encryption, status, tls, v1};
 
 /// The client and admin .proto files as an encoded `FileDescriptorSet`, for gRPC server reflection.
 /// Excludes the peer protocol.
@@ -44,7 +44,14 @@ impl storage::SendItem {
     /// Marks the message as rejected by its session, and removes its content.
     pub fn reject(&mut self, error: v1::Error) {
         (self.body, self.relates_to, self.excluded, self.file_id) = Default::default();
+        self.wrapped_keys.clear();
         self.rejection = Some(Box::new(error));
+    }
+
+    /// Returns the wrapped keys for a user's devices, if there are any.
+    #[must_use]
+    pub fn keys_for(&self, user: &str) -> prost::bytes::Bytes {
+        self.wrapped_keys.get(user).cloned().unwrap_or_default()
     }
 }
 

@@ -13,6 +13,12 @@ fn require<const N: usize>(rules: [(bool, &'static str); N]) -> Result<(), &'sta
 }
 
 impl User {
+    /// Whether all of the account's devices have keys for end-to-end encryption.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.keys_digest != 0
+    }
+
     /// Checks the invariants of all parts, and those between them.
     ///
     /// # Errors

@@ -108,6 +108,7 @@ impl Accounts {
             key: key.clone(),
             lock: String::new(),
             server_key: Bytes::new(),
+            record: Default::default(),
         };
         let call = async |mut client: Stub| client.verify_pin(request.clone()).await;
         self.call_with_retry(call).await

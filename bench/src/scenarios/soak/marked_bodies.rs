@@ -112,7 +112,10 @@ async fn deliver(roost: &Roost, user: u32, message_ref: Cursor) -> Result<()> {
             },
             other => bail!("unexpected frame: {other:?}"),
         }
-        session.send(Request::Ack(Ack { cursor }));
+        session.send(Request::Ack(Ack {
+            cursor,
+            unreadable: Vec::new(),
+        }));
     }
 }
 

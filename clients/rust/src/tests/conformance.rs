@@ -267,7 +267,7 @@ impl Model {
                     .respond(&send, status_name, message_ref.seq)
                     .await;
             }
-            client_frame::Frame::Ack(v1::Ack { cursor }) => {
+            client_frame::Frame::Ack(v1::Ack { cursor, .. }) => {
                 self.acked_seq = cursor.expect("the ack should have a cursor").seq;
                 let error = None;
                 let response = server_frame::Frame::Ack(v1::AckResponse { cursor, error });

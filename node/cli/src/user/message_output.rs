@@ -149,6 +149,7 @@ pub(crate) fn format_delivery(delivery: &Delivery, as_json: bool) -> String {
             Kind::Stanza => "stanza",
             Kind::File => "file",
             Kind::Custom => "custom",
+            Kind::Encrypted => "encrypted",
             Kind::Text | Kind::Unspecified => "text",
         },
         "sent_at_ms": envelope.sent_at_ms,
@@ -192,6 +193,7 @@ pub(crate) fn format_body(envelope: &Envelope) -> String {
     let content = Content::of(envelope);
     let text = match message_text(envelope) {
         _ if envelope.is_redacted => "(edited or deleted)".to_owned(),
+        _ if envelope.kind() == Kind::Encrypted => "(encrypted for another device)".to_owned(),
         Some(text) => sanitize(&text),
         None if content == Content::UNSUPPORTED => "(unsupported message)".to_owned(),
         None => format!("({} bytes)", envelope.body.len()),

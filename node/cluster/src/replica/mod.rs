@@ -316,6 +316,16 @@ impl Replica {
                 self.read(|rows| authorized_queries::profile(rows, &request))
                     .await?,
             ),
+            shard_request::Request::ReadKeys(request) => shard_response::Response::Keys(
+                self.read(|rows| {
+                    authorized_queries::keys(rows, &request, self.restricts_app_users)
+                })
+                .await?,
+            ),
+            shard_request::Request::ReadMemberKeys(request) => shard_response::Response::Keys(
+                self.read(|rows| authorized_queries::keys_of(rows, &request.users))
+                    .await?,
+            ),
             shard_request::Request::FindUsers(request) => shard_response::Response::FoundUsers(
                 self.read(|rows| authorized_queries::find_users(rows, request))
                     .await?,

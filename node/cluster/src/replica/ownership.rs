@@ -6,6 +6,7 @@
 use roost_base::failpoints::{self, Failpoint};
 use roost_base::ids::user_hash;
 use roost_proto::peer::shard_request::Request;
+use roost_proto::peer::{FindUsers, ReadMemberKeys};
 use smallvec::SmallVec;
 
 use super::{Error, Replica};
@@ -24,6 +25,7 @@ pub fn subjects(request: &Request) -> Subjects {
         Request::ReadChatStates(request) => &request.user,
         Request::ReadContacts(request) => &request.user,
         Request::ReadProfile(request) => &request.user,
+        Request::ReadKeys(request) => &request.user,
         Request::ReadPublishedItems(request) => &request.user,
         Request::ReadGroup(request) => &request.group,
         Request::ReadAccessList(request) => &request.owner,
@@ -36,8 +38,9 @@ pub fn subjects(request: &Request) -> Subjects {
         Request::Ephemeral(request) => {
             return request.event.iter().map(|it| user_hash(&it.to)).collect();
         }
-        Request::FindUsers(request) => {
-            return request.users.iter().map(|it| user_hash(it)).collect();
+        Request::FindUsers(FindUsers { users, .. })
+        | Request::ReadMemberKeys(ReadMemberKeys { users }) => {
+            return users.iter().map(|it| user_hash(it)).collect();
         }
         Request::FindRequiredMedia(_)
             if failpoints::is_enabled(Failpoint::CleanerIgnoresSplits) =>

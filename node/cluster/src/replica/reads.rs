@@ -92,8 +92,16 @@ impl Replica {
             self.last_seen
                 .record_login(user, device, request.is_for_session, now_ms);
         }
+        let mut keys = None;
+        if request.is_for_session && row.is_encrypted() {
+            // The keys must not be older than `newest_seq`, so they are read after it.
+            let users = std::slice::from_ref(&request.user);
+            let found = self.read(|rows| authorized_queries::keys_of(rows, users));
+            keys = found.await?.users.remove(&request.user).map(Box::new);
+        }
         let now = self.clock.now();
         Ok(AuthenticateResponse {
+            keys,
             error: None,
             cursor: Some(Cursor {
                 incarnation: row.incarnation,

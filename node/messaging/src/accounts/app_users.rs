@@ -14,6 +14,7 @@ use roost_proto::v1::{Code, Error};
 use roost_state::shard::{TOKEN_LIFE_MAX_MS, check_expiry};
 
 use super::contacts::NAME_BYTES_MAX;
+use super::keys::validate_record;
 use super::{Accounts, Identity, invalid};
 use crate::limiter::Caller;
 
@@ -50,6 +51,7 @@ impl Accounts {
                 name: request.device_name,
                 key_hash: key.hash().as_bytes().to_vec().into(),
                 token_hash: claims.hash.as_bytes().to_vec().into(),
+                record: validate_record(request.record)?,
                 expires_ms,
                 issued_ms: claims
                     .issued_ms
@@ -63,6 +65,7 @@ impl Accounts {
             user: user.to_string(),
             device: outcome.device,
             incarnation: outcome.incarnation,
+            is_encrypted: outcome.is_encrypted,
         })
     }
 

@@ -50,6 +50,7 @@ impl Accounts {
             add: normalize_user_ids(&request.members)?,
             ..GroupEdit::default()
         };
+        self.check_can_join(actor, &group).await?;
         self.propose_group_action(actor, &group, Action::Create(edit))
             .await?;
         let result = self.get_group(actor, &request.group).await;
@@ -119,6 +120,7 @@ impl Accounts {
         let JoinGroupRequest { group, code } = request;
         let id = parse_group_id(&group)?;
         let hash = self.secret().code_hash(&group, &code).to_vec();
+        self.check_can_join(actor, &id).await?;
         self.propose_group_action(actor, &id, Action::Join(hash.into()))
             .await?;
         self.get_group(actor, &group).await

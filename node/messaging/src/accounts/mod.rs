@@ -15,6 +15,7 @@ pub mod ephemeral;
 mod export;
 mod groups;
 mod jwks;
+mod keys;
 mod login;
 pub mod phone;
 pub mod pubsub;
@@ -50,6 +51,7 @@ pub struct Accounts {
     limiter: Arc<Limiter>,
     app_keys: Arc<JwksCache>,
     known_tokens: parking_lot::Mutex<service_accounts::KnownTokens>,
+    failed_lookups: parking_lot::Mutex<keys::FailedLookups>,
 }
 
 impl Accounts {
@@ -61,6 +63,7 @@ impl Accounts {
             sms: router.context.config.sms.clone(),
             limiter,
             known_tokens: Default::default(),
+            failed_lookups: Default::default(),
             app_keys: JwksCache::new(&router.context.config.app.jwks),
             router,
         }

@@ -12,6 +12,7 @@ use roost_proto::storage::{AddDevice, DeviceOutcome, Register, RequestPin, comma
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::PIN_TTL_MS;
 
+use super::keys::validate_record;
 use super::{Accounts, invalid, lock_hash, phone, unexpected_response};
 use crate::limiter::Caller;
 
@@ -69,6 +70,7 @@ impl Accounts {
             user: phone.to_string(),
             valid_ms: PIN_TTL_MS,
             development_pin,
+            keeps_history: self.router.context.config.queue.history_ms > 0,
         })
     }
 
@@ -85,6 +87,7 @@ impl Accounts {
         let user = UserId::parse(&request.user).map_err(invalid)?;
         let key_hash =
             validate_new_device(&request.device_name, &request.key, &request.server_key)?;
+        validate_record(request.record.clone())?;
         let command = register_command(&self.secret(), request, key_hash);
         let outcome = self
             .propose_add_device(
@@ -118,6 +121,7 @@ impl Accounts {
             name: request.device_name,
             key_hash,
             server_key: request.server_key,
+            record: validate_record(request.record)?,
             link_hash: self
                 .secret()
                 .code_hash(user.as_str(), &code)
@@ -174,6 +178,7 @@ fn register_command(
         name: input.device_name,
         key_hash,
         server_key: input.server_key,
+        record: input.record,
     }
 }
 
@@ -188,5 +193,6 @@ fn registration(user: &UserId, outcome: DeviceOutcome) -> Registration {
         user: user.to_string(),
         device: outcome.device,
         incarnation: outcome.incarnation,
+        is_encrypted: outcome.is_encrypted,
     }
 }

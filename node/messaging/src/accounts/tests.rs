@@ -36,6 +36,7 @@ fn accepting_shard() -> Arc<MockPeers> {
                     device: 1,
                     incarnation: 1,
                     is_pin_verified: false,
+                    is_encrypted: false,
                 }))
             }
             command::Command::RequestPin(_) => {
@@ -157,6 +158,7 @@ async fn link_code_ignores_case_and_separators() {
         device_name: "laptop".to_owned(),
         key: vec![7; 32].into(),
         server_key: bytes::Bytes::new(),
+        record: Default::default(),
     };
     let connection = Connection::default();
     accounts.link_device(&connection, request).await.unwrap();

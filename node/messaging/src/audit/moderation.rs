@@ -50,7 +50,7 @@ pub fn of(command: &Command) -> Option<(&'static str, Command)> {
         | Command::RenameDevice(_) | Command::SetBlocked(_) | Command::MergeChatStates(_)
         | Command::SetContact(_) | Command::Subscribe(_) | Command::SetProfile(_)
         | Command::Publish(_) | Command::Retract(_) | Command::SetPushTarget(_)
-        | Command::SubmitReport(_)
+        | Command::PublishKeys(_) | Command::SubmitReport(_)
         // The cluster's own work.
         | Command::Expire(_) | Command::Trim(_) | Command::Inbound(_) | Command::OutboxTrim(_)
         | Command::PauseTrimming(_) | Command::SweepDedupEntries(_) | Command::ReserveSms(_)

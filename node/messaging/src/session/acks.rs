@@ -14,9 +14,10 @@ use roost_cluster::replica::Linger;
 use roost_cluster::replica::proposal_encoding::{encode, encode_lingering};
 use roost_cluster::router;
 use roost_cluster::router::client_errors;
+use roost_proto::encryption::UNREADABLE_RANGES_MAX;
 use roost_proto::storage::{self, Outcome, command, outcome};
 use roost_proto::v1::server_frame::Frame;
-use roost_proto::v1::{AckResponse, Code, Cursor, Error, ReadMark, ReadResponse};
+use roost_proto::v1::{AckResponse, Code, Cursor, Error, Range, ReadMark, ReadResponse};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep_until};
 
@@ -47,6 +48,7 @@ enum PendingAck {
     /// to this ack before sending the next one.
     Ack {
         cursor: Cursor,
+        unreadable: Vec<Range>,
         is_client_waiting: bool,
     },
     Read(ReadMark),
@@ -68,23 +70,34 @@ impl Acks {
     /// Records that the client has received everything up to `cursor`. The caller must have
     /// verified that those entries were sent. `is_client_waiting` is set if the client is receiving
     /// a backlog.
-    pub(super) fn push_ack(&mut self, cursor: Cursor, is_client_waiting: bool) {
+    pub(super) fn push_ack(
+        &mut self,
+        cursor: Cursor,
+        unreadable: Vec<Range>,
+        is_client_waiting: bool,
+    ) {
         // The merged ack is proposed before any read marks that arrived in between. This is safe,
         // because a read mark only needs to come after the ack that covers it.
         let existing_ack = self.pending.iter_mut().find_map(|mark| match mark {
             PendingAck::Ack {
                 cursor: last,
+                unreadable,
                 is_client_waiting,
-            } if last.incarnation == cursor.incarnation => Some((last, is_client_waiting)),
+            } if last.incarnation == cursor.incarnation => {
+                Some((last, unreadable, is_client_waiting))
+            }
             _ => None,
         });
         match existing_ack {
-            Some((last, is_waiting)) => {
+            Some((last, ranges, is_waiting)) => {
+                // Every ack repeats the ranges that are not committed yet.
+                *ranges = unreadable;
                 last.seq = last.seq.max(cursor.seq);
                 *is_waiting |= is_client_waiting;
             }
             None => self.enqueue(PendingAck::Ack {
                 cursor,
+                unreadable,
                 is_client_waiting,
             }),
         }
@@ -207,9 +220,11 @@ impl Acks {
         match item {
             PendingAck::Ack {
                 cursor,
+                unreadable,
                 is_client_waiting,
             } => {
                 let ack = storage::Ack {
+                    unreadable,
                     user: context.identity.user.to_string(),
                     device: context.identity.device,
                     cursor: Some(cursor),
@@ -253,6 +268,15 @@ impl Drop for Acks {
             self.context.tasks.spawn_on(flush, &runtime);
         }
     }
+}
+
+/// Checks the length of `Ack.unreadable`.
+pub(super) fn validate_unreadable(ranges: Vec<Range>) -> Result<Vec<Range>, Error> {
+    if ranges.len() > UNREADABLE_RANGES_MAX {
+        let reason = "`unreadable` must hold at most 128 ranges";
+        return Err(client_errors::permanent(Code::Invalid, reason));
+    }
+    Ok(ranges)
 }
 
 /// Returns the response, and whether the ack's read mark was committed.

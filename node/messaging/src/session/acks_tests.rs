@@ -86,7 +86,7 @@ async fn merges_pending_acks() {
     let peers = committing_shard(100);
     let mut acks = acks(&peers);
     for seq in [5, 7, 6] {
-        acks.push_ack(cursor(seq), false);
+        acks.push_ack(cursor(seq), Vec::new(), false);
     }
     assert_eq!(next_acked_seq(&mut acks).await, 7);
     assert!(acks.is_idle());
@@ -97,15 +97,15 @@ async fn merges_pending_acks() {
 async fn merges_frames_received_during_proposal_in_order() {
     let peers = committing_shard(100);
     let mut acks = acks(&peers);
-    acks.push_ack(cursor(1), false);
+    acks.push_ack(cursor(1), Vec::new(), false);
     assert!(
         acks.next().now_or_never().is_none(),
         "the ack should still be in flight"
     );
-    acks.push_ack(cursor(2), false);
-    acks.push_ack(cursor(3), false);
+    acks.push_ack(cursor(2), Vec::new(), false);
+    acks.push_ack(cursor(3), Vec::new(), false);
     assert_eq!(acks.push_read_mark(read_mark(3)), None);
-    acks.push_ack(cursor(4), false);
+    acks.push_ack(cursor(4), Vec::new(), false);
     assert_eq!(
         next_acked_seq(&mut acks).await,
         1,
@@ -114,7 +114,7 @@ async fn merges_frames_received_during_proposal_in_order() {
     assert_eq!(next_acked_seq(&mut acks).await, 4);
     assert!(matches!(acks.next().await, Frame::Read(response) if response.error.is_none()));
     assert!(acks.next().now_or_never().is_none());
-    acks.push_ack(cursor(5), false);
+    acks.push_ack(cursor(5), Vec::new(), false);
     assert_eq!(next_acked_seq(&mut acks).await, 5);
     assert!(acks.is_idle());
     assert_eq!(proposed_commands(&peers), ["ack 1", "ack 4", "ack 5"]);
@@ -126,20 +126,20 @@ async fn merges_frames_received_during_proposal_in_order() {
 async fn acks_linger_unless_urgent() {
     let peers = committing_shard(1_000);
     let mut acks = acks(&peers);
-    acks.push_ack(cursor(1), false);
+    acks.push_ack(cursor(1), Vec::new(), false);
     assert_eq!(next_acked_seq(&mut acks).await, 1);
-    acks.push_ack(cursor(2), false);
+    acks.push_ack(cursor(2), Vec::new(), false);
     let early_result = tokio::time::timeout(Linger::DELAY / 2, acks.next()).await;
     assert!(early_result.is_err(), "{early_result:?}");
-    acks.push_ack(cursor(3), false);
+    acks.push_ack(cursor(3), Vec::new(), false);
     let started = Instant::now();
     assert_eq!(next_acked_seq(&mut acks).await, 3);
     assert!(started.elapsed() <= Linger::DELAY / 2 + Duration::from_millis(1));
 
     let started = Instant::now();
-    acks.push_ack(cursor(100), true);
+    acks.push_ack(cursor(100), Vec::new(), true);
     assert_eq!(next_acked_seq(&mut acks).await, 100);
-    acks.push_ack(cursor(101), false);
+    acks.push_ack(cursor(101), Vec::new(), false);
     assert_eq!(acks.push_read_mark(read_mark(101)), None);
     assert_eq!(
         next_acked_seq(&mut acks).await,
@@ -155,7 +155,7 @@ async fn acks_linger_unless_urgent() {
 
     tokio::time::sleep(Linger::DELAY).await;
     let started = Instant::now();
-    acks.push_ack(cursor(102), false);
+    acks.push_ack(cursor(102), Vec::new(), false);
     assert_eq!(next_acked_seq(&mut acks).await, 102);
     assert!(
         started.elapsed() < Linger::DELAY / 2,
@@ -170,7 +170,7 @@ async fn read_mark_is_committed_with_its_ack() {
     for (seq, expected) in [(5, &["ack 5"][..]), (6, &["ack 5", "read 6"])] {
         let peers = committing_shard(100);
         let mut acks = acks(&peers);
-        acks.push_ack(cursor(5), false);
+        acks.push_ack(cursor(5), Vec::new(), false);
         assert_eq!(acks.push_read_mark(read_mark(seq)), None);
         assert_eq!(next_acked_seq(&mut acks).await, 5);
         assert_eq!(
@@ -188,12 +188,12 @@ async fn read_mark_is_committed_with_its_ack() {
 async fn proposes_pending_acks_after_session_ends() {
     let peers = committing_shard(100);
     let mut acks = acks(&peers);
-    acks.push_ack(cursor(1), false);
+    acks.push_ack(cursor(1), Vec::new(), false);
     assert!(
         acks.next().now_or_never().is_none(),
         "the ack should still be in flight"
     );
-    acks.push_ack(cursor(2), false);
+    acks.push_ack(cursor(2), Vec::new(), false);
     let tasks = acks.context.tasks.clone();
     drop(acks);
     tasks.close();
@@ -208,7 +208,7 @@ async fn queue_stays_bounded_with_alternating_frames() {
     let peers = committing_shard(10_000);
     let mut acks = acks(&peers);
     for seq in 1..=10_000 {
-        acks.push_ack(cursor(seq), false);
+        acks.push_ack(cursor(seq), Vec::new(), false);
         drop(acks.push_read_mark(read_mark(seq)));
     }
     assert!(acks.pending.len() <= PENDING_MAX, "{}", acks.pending.len());
@@ -224,9 +224,10 @@ async fn does_not_merge_acks_across_incarnations() {
             incarnation: 2,
             seq: 1,
         },
+        Vec::new(),
         false,
     );
-    acks.push_ack(cursor(9), false);
+    acks.push_ack(cursor(9), Vec::new(), false);
     assert_eq!(
         (
             next_acked_seq(&mut acks).await,
@@ -240,7 +241,7 @@ async fn does_not_merge_acks_across_incarnations() {
 async fn large_ack_commits_in_steps_with_one_response() {
     let peers = committing_shard(10);
     let mut acks = acks(&peers);
-    acks.push_ack(cursor(25), false);
+    acks.push_ack(cursor(25), Vec::new(), false);
     assert_eq!(next_acked_seq(&mut acks).await, 25);
     assert_eq!(proposed_commands(&peers), ["ack 25", "ack 25", "ack 25"]);
 }

@@ -162,13 +162,16 @@ impl<'a> Session<'a> {
         }
         Ok(match frame.frame {
             Some(In::Send(send)) => self.sends.push(send).map(Out::Send),
-            Some(In::Ack(ack)) => self.receive.on_ack(ack.cursor).map_or_else(
-                |rejection| Some(Out::Ack(rejection)),
-                |(cursor, has_backlog)| {
-                    self.acks.push_ack(cursor, has_backlog);
-                    None
-                },
-            ),
+            Some(In::Ack(ack)) => {
+                let unreadable = super::acks::validate_unreadable(ack.unreadable)?;
+                self.receive.on_ack(ack.cursor).map_or_else(
+                    |rejection| Some(Out::Ack(rejection)),
+                    |(cursor, has_backlog)| {
+                        self.acks.push_ack(cursor, unreadable, has_backlog);
+                        None
+                    },
+                )
+            }
             Some(In::Read(mark)) => self.acks.push_read_mark(mark).map(Out::Read),
             Some(In::ReceiptAck(ack)) => {
                 if self.receive.receives_queue() {

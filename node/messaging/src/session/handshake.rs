@@ -9,7 +9,7 @@ use roost_cluster::router::{Router, client_errors};
 use roost_proto::peer::AuthenticateResponse;
 use roost_proto::storage::{self, command, outcome};
 use roost_proto::v1::client_frame::Frame;
-use roost_proto::v1::{Attach, ClientFrame, Code, Cursor, Epoch, Error, Hello, Welcome};
+use roost_proto::v1::{Attach, ClientFrame, Code, Cursor, Epoch, Error, Hello, Range, Welcome};
 use roost_state::shard;
 
 use super::order::ShardTime;
@@ -91,11 +91,15 @@ async fn handle_hello(
                 .filter(|_| is_foreign(&authenticated, claimed_cursor.seq))
                 .unwrap_or(claimed_cursor);
             let timeout = settings.request_timeout;
+            let unreadable = attach.map(|it| it.unreadable.clone()).unwrap_or_default();
             commit_claimed_cursor(
                 &accounts.router,
                 &identity,
                 committed_cursor,
-                claimed_cursor,
+                (
+                    claimed_cursor,
+                    super::acks::validate_unreadable(unreadable)?,
+                ),
                 timeout,
             )
             .await?
@@ -123,6 +127,8 @@ async fn handle_hello(
         ttl_max_ms: settings.queue.ttl_max_ms,
         history_ms: settings.queue.history_ms,
         owner_since_ms: authenticated.owner_since_ms,
+        keys: authenticated.keys.map(|keys| *keys),
+        last_seq: authenticated.newest_seq,
         accepts_reports: !accounts.router.context.config.app.report_service.is_empty(),
         epoch: Some(epoch),
         conversation_in_flight_max: settings.conversation_in_flight_max,
@@ -176,7 +182,7 @@ async fn commit_claimed_cursor(
     router: &Router,
     identity: &Identity,
     committed_cursor: Cursor,
-    claimed_cursor: Cursor,
+    (claimed_cursor, unreadable): (Cursor, Vec<Range>),
     timeout: Duration,
 ) -> Result<Cursor, Error> {
     if claimed_cursor.incarnation == committed_cursor.incarnation
@@ -190,6 +196,7 @@ async fn commit_claimed_cursor(
             device: identity.device,
             cursor: Some(claimed_cursor),
             read: None,
+            unreadable: unreadable.clone(),
         };
         let outcome = router
             .propose(identity.shard, command::Command::Ack(ack), timeout)
@@ -317,7 +324,7 @@ mod tests {
             &router(&peers),
             &identity,
             cursor_at(1),
-            cursor_at(2),
+            (cursor_at(2), Vec::new()),
             timeout,
         )
         .await;

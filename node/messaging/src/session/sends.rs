@@ -22,6 +22,7 @@ use roost_base::metrics;
 use roost_cluster::blobs::BlobId;
 use roost_cluster::router::{BatchLimit, client_errors};
 use roost_proto::content::{Body, Content, Invalid};
+use roost_proto::encryption::{BODY_OVERHEAD_BYTES, MEMBERS_MAX, USER_KEYS_BYTES_MAX};
 use roost_proto::storage::{self, SendItem, SendOrigin, outcome};
 use roost_proto::v1::{Code, Error, Kind, Send, SendResponse, Status};
 use tokio::runtime::Handle;
@@ -373,12 +374,13 @@ impl Sends {
     /// flagged here, and rejected when the command is applied. That way the permanent rejection is
     /// recorded and consumes its position, so that later messages can be accepted.
     fn prepare(&self, send: Send) -> QueuedSend {
-        let bytes = send.body.len() + send.excluded.iter().map(String::len).sum::<usize>();
+        let bytes = send.content_bytes() + send.excluded.iter().map(String::len).sum::<usize>();
         let charge = self.context.settings.send_budget.charge(bytes);
         let queue = &self.context.settings.queue;
         let validation = validate(&send, queue.ttl_max_ms);
+        let overhead_bytes = BODY_OVERHEAD_BYTES * usize::from(send.kind() == Kind::Encrypted);
         let rejection = match validation {
-            _ if send.body.len() as u64 > queue.body_bytes_max => {
+            _ if send.body.len().saturating_sub(overhead_bytes) as u64 > queue.body_bytes_max => {
                 Some((Code::TooLarge, "the body exceeds Welcome.body_bytes_max"))
             }
             Err(Invalid(reason)) if !failpoints::is_enabled(Failpoint::ContentUnchecked) => {
@@ -423,6 +425,8 @@ impl Sends {
                 after_order,
                 original_order,
                 restore_count,
+                wrapped_keys: send.wrapped_keys,
+                keys_digest: send.keys_digest,
             },
         };
         if let Some((code, reason)) = rejection {
@@ -576,7 +580,12 @@ struct Summary {
 
 /// Checks a message's content and options.
 fn validate(send: &Send, ttl_max_ms: u64) -> Result<Summary, Invalid> {
-    let content = Content::parse(send.kind(), &send.body, send.relates_to.as_deref())?;
+    let relates_to = send.relates_to.as_deref();
+    let content = match send.kind() {
+        Kind::Encrypted => validate_keys(send).and(Content::encrypted(false, relates_to))?,
+        _ if !send.wrapped_keys.is_empty() => return Err(Invalid("plaintext has no wrapped keys")),
+        kind => Content::parse(kind, &send.body, relates_to)?,
+    };
     if send.ttl_ms > ttl_max_ms {
         return Err(Invalid("the time to live exceeds Welcome.ttl_max_ms"));
     }
@@ -585,7 +594,7 @@ fn validate(send: &Send, ttl_max_ms: u64) -> Result<Summary, Invalid> {
         return Err(Invalid("`excluded` must hold at most 1,024 user ids"));
     }
     // The author may be empty, because in a group the message ref identifies the author.
-    if let Some((_, target)) = content.relation()
+    if let Some(target) = relates_to
         && !target.author.is_empty()
         && !UserId::is_valid(&target.author)
     {
@@ -596,7 +605,7 @@ fn validate(send: &Send, ttl_max_ms: u64) -> Result<Summary, Invalid> {
     let id = match send.kind() {
         // A moderator's deletion finds a file by its message, so only a post can have one.
         _ if !matches!(content, Content::Post { .. }) => None,
-        Kind::Data | Kind::Custom => Some(&send.file_id),
+        Kind::Data | Kind::Custom | Kind::Encrypted => Some(&send.file_id),
         Kind::Text | Kind::File | Kind::Stanza | Kind::Notice | Kind::Unspecified => {
             content.file().map(|file| &file.id)
         }
@@ -604,14 +613,31 @@ fn validate(send: &Send, ttl_max_ms: u64) -> Result<Summary, Invalid> {
     let id = id.filter(|id| BlobId::parse(id).is_some());
     Ok(Summary {
         file_id: id.cloned().unwrap_or_default(),
-        is_hidden: matches!(
-            content,
-            Content::Post {
-                body: Body::Data,
-                ..
+        is_hidden: match content {
+            Content::Post { body, .. } => {
+                matches!(body, Body::Data) || matches!(body, Body::Encrypted) && send.is_hidden
             }
-        ),
+            _ => false,
+        },
     })
+}
+
+fn validate_keys(send: &Send) -> Result<(), Invalid> {
+    let keys = &send.wrapped_keys;
+    let is_valid = |(user, keys): (&String, &bytes::Bytes)| {
+        UserId::is_valid(user) && keys.len() <= USER_KEYS_BYTES_MAX
+    };
+    if send.keys_digest.unwrap_or(0) == 0 {
+        Err(Invalid(
+            "an encrypted message needs the digest of its chat's keys",
+        ))
+    } else if keys.len() > MEMBERS_MAX || !keys.iter().all(is_valid) {
+        Err(Invalid(
+            "`wrapped_keys` must hold at most 2,304 bytes for each of at most 256 users",
+        ))
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

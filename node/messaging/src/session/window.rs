@@ -10,6 +10,7 @@ use roost_base::config::BODY_BYTES_MAX;
 use roost_base::metrics;
 use roost_cluster::replica::{ENTRY_OVERHEAD_BYTES, body_bytes};
 use roost_cluster::router::{Credits, PushStream, client_errors};
+use roost_proto::encryption::{BODY_OVERHEAD_BYTES, USER_KEYS_BYTES_MAX};
 use roost_proto::peer::Push;
 use roost_proto::v1::{Code, Cursor, Entries};
 use tokio::time::{Instant, sleep_until};
@@ -50,7 +51,9 @@ impl Window {
         // The last entry may exceed the window.
         let loan_max = memory_bytes(
             options.window_entries,
-            options.window_bytes + BODY_BYTES_MAX,
+            options.window_bytes
+                + BODY_BYTES_MAX
+                + (BODY_OVERHEAD_BYTES + USER_KEYS_BYTES_MAX) as u64,
         );
         Self {
             memory: Allowance::new(Arc::clone(budget), loan_max),

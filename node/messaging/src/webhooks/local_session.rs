@@ -243,7 +243,11 @@ impl LocalSession {
     /// Acknowledges entries. The response arrives as a later frame.
     pub(super) async fn acknowledge(&self, cursor: Cursor) {
         let cursor = Some(cursor);
-        self.send_frame(In::Ack(Ack { cursor })).await;
+        self.send_frame(In::Ack(Ack {
+            cursor,
+            unreadable: Vec::new(),
+        }))
+        .await;
     }
 
     /// Each message gets its own producer id. Order is still preserved, because the next message to

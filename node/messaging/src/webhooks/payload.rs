@@ -93,6 +93,7 @@ enum MessageKind {
     Reaction,
     Edit,
     Deletion,
+    Encrypted,
     Unsupported,
 }
 
@@ -250,6 +251,7 @@ pub(super) fn to_message(envelope: &Envelope) -> Option<Message> {
         xmpp: xmpp_elements(envelope),
     };
     message.kind = match content {
+        _ if envelope.kind() == Kind::Encrypted && !envelope.is_redacted => MessageKind::Encrypted,
         Content::Reaction { .. } => MessageKind::Reaction,
         Content::Edit { .. } => MessageKind::Edit,
         Content::Deletion { .. } => MessageKind::Deletion,
@@ -277,7 +279,7 @@ pub(super) fn to_message(envelope: &Envelope) -> Option<Message> {
                 message.data = Some(STANDARD.encode(&envelope.body));
                 MessageKind::Data
             }
-            Body::Unsupported => MessageKind::Unsupported,
+            Body::Encrypted | Body::Unsupported => MessageKind::Unsupported,
         },
     };
     Some(message)

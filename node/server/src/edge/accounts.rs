@@ -11,13 +11,14 @@ use roost_messaging::audit::Auditor;
 use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::accounts::accounts_server::Accounts;
 use roost_proto::accounts::{
-    AddPasswordDeviceRequest, BlockedList, ChangeGroupRequest, ChangeGroupResponse, ContactList,
-    CreateGroupInviteRequest, CreateGroupRequest, CreateLinkCodeRequest, DeleteAccountRequest,
-    DeleteAccountResponse, DeviceList, FindContactsRequest, FoundContacts, GetGroupReceiptsRequest,
-    GetGroupRequest, GetProfileRequest, GetProfilesRequest, Group, GroupInvite, GroupList,
-    GroupReceipts, JoinGroupRequest, LinkCode, LinkDeviceRequest, ListBlockedRequest,
-    ListChatStatesRequest, ListContactsRequest, ListDevicesRequest, ListGroupsRequest,
-    MergeChatStatesResponse, PasswordDevice, Profile, Profiles, Registration, RemoveDeviceRequest,
+    AddPasswordDeviceRequest, BlockedList, ChangeGroupRequest, ChangeGroupResponse, ChatKeys,
+    ContactList, CreateGroupInviteRequest, CreateGroupRequest, CreateLinkCodeRequest,
+    DeleteAccountRequest, DeleteAccountResponse, DeviceList, FindContactsRequest, FoundContacts,
+    GetGroupReceiptsRequest, GetGroupRequest, GetKeysRequest, GetProfileRequest,
+    GetProfilesRequest, Group, GroupInvite, GroupList, GroupReceipts, JoinGroupRequest, LinkCode,
+    LinkDeviceRequest, ListBlockedRequest, ListChatStatesRequest, ListContactsRequest,
+    ListDevicesRequest, ListGroupsRequest, MergeChatStatesResponse, PasswordDevice, Profile,
+    Profiles, PublishKeysRequest, PublishKeysResponse, Registration, RemoveDeviceRequest,
     RemoveDeviceResponse, RenameDeviceRequest, RenameDeviceResponse, ReportResponse,
     RequestPinRequest, RequestPinResponse, SetBlockedRequest, SetBlockedResponse,
     SetContactRequest, SetContactResponse, SetProfileResponse, SetPushTargetRequest,
@@ -229,6 +230,23 @@ impl Accounts for AccountsService {
     ) -> Result<Response<ContactList>, Status> {
         let (accounts, caller, _) = self.authenticate(request).await?;
         to_response(accounts.list_contacts(&caller).await)
+    }
+
+    async fn publish_keys(
+        &self,
+        request: Request<PublishKeysRequest>,
+    ) -> Result<Response<PublishKeysResponse>, Status> {
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        let result = accounts.publish_keys(&caller, request.record).await;
+        to_response(result.map(|()| PublishKeysResponse {}))
+    }
+
+    async fn get_keys(
+        &self,
+        request: Request<GetKeysRequest>,
+    ) -> Result<Response<ChatKeys>, Status> {
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        to_response(accounts.get_keys(&caller, request).await)
     }
 
     async fn list_chat_states(

@@ -50,8 +50,8 @@ use super::{admin_port, http_api, http_auth_and_errors, media, public_url, webso
 
 /// The base content security policy: pages may load only what this node serves.
 const BASE_CSP: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; \
-     style-src 'self' 'unsafe-inline'; script-src 'self'; frame-ancestors 'none'; form-action \
-     'self'; connect-src 'self'";
+     style-src 'self' 'unsafe-inline'; script-src 'self' 'wasm-unsafe-eval'; \
+     frame-ancestors 'none'; form-action 'self'; connect-src 'self'";
 
 /// Path of the WebSocket for native sessions.
 const SESSION_PATH: &str = "/session";
@@ -332,7 +332,7 @@ async fn set_cache_control(mut request: Request, next: middleware::Next) -> Resp
 /// Lets pages on other origins import the SDK, because browsers fetch modules with CORS. The
 /// scripts are public, and a header that does not vary by origin keeps them cacheable.
 async fn allow_script_imports(request: Request, next: middleware::Next) -> Response {
-    let is_script = request.uri().path().rsplit('.').next() == Some("js");
+    let is_script = matches!(request.uri().path().rsplit('.').next(), Some("js" | "wasm"));
     let headers = is_script.then_some([ALLOW_ANY_ORIGIN]);
     (headers, next.run(request).await).into_response()
 }

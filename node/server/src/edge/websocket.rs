@@ -21,14 +21,16 @@ use super::client_port::KEEP_ALIVE_TIMEOUT;
 /// Maximum size of the first frame, which unauthenticated clients may send.
 const HELLO_BYTES_MAX: usize = 4 * 1024;
 
-/// Allowance for all fields of a frame other than its two bodies.
+/// Allowance for all fields of a frame other than its two bodies and its wrapped keys.
 const OVERHEAD_BYTES: usize = 64 * 1024;
 
 /// Returns the maximum size of a client frame. A larger frame closes the session, whereas a frame
 /// within the limit that has an oversized body is merely rejected. Each session can hold this many
 /// bytes in its read buffer.
 pub(crate) fn frame_bytes_max(queue: &config::Queue) -> usize {
-    queue.body_bytes_max as usize * 2 + OVERHEAD_BYTES
+    queue.body_bytes_max as usize * 2
+        + roost_proto::encryption::WRAPPED_KEYS_BYTES_MAX
+        + OVERHEAD_BYTES
 }
 
 /// Serves a session until either side closes it or `closed` is canceled. A client that does not

@@ -32,13 +32,14 @@ use crate::storage::memory::MemoryStore;
 use crate::storage::{Batch as WriteBatch, Store as _};
 
 /// All users and groups that appear in the commands.
-pub const USERS: [&str; 6] = [
+pub const USERS: [&str; 7] = [
     "alice",
     "bob",
     PHONE,
     "user.carol",
     "group.a",
     "group.app.b",
+    "group.e2e.c",
 ];
 
 const PHONE: &str = "+4915100000001";
@@ -200,28 +201,31 @@ fn weight(kind: &Kind) -> usize {
     }
 }
 
-/// Returns commands that create accounts for all but the last user, a group containing them, and a
-/// single-node cluster.
+/// Returns commands that create accounts for all but the last user, a plain and an encrypted
+/// group, and a single-node cluster.
 fn initial_commands() -> Vec<Kind> {
     let add_device = |user: &&str| {
         Kind::AddDevice(AddDevice {
             user: (*user).to_owned(),
             name: NAMES[0].to_owned(),
             key_hash: vec![7; 32].into(),
+            record: vec![7; usize::from(["bob", PHONE].contains(user))].into(),
             ..AddDevice::default()
         })
     };
-    let group = Kind::ChangeGroup(ChangeGroup {
-        group: "group.a".to_owned(),
-        requester: "alice".to_owned(),
-        action: Some(change_group::Action::Create(GroupEdit {
-            add: vec!["bob".to_owned(), PHONE.to_owned()],
-            ..GroupEdit::default()
-        })),
+    let groups = [("group.a", "alice"), ("group.e2e.c", "bob")].map(|(group, requester)| {
+        Kind::ChangeGroup(ChangeGroup {
+            group: group.to_owned(),
+            requester: requester.to_owned(),
+            action: Some(change_group::Action::Create(GroupEdit {
+                add: vec!["bob".to_owned(), PHONE.to_owned()],
+                ..GroupEdit::default()
+            })),
+        })
     });
     let cluster = Kind::Bootstrap(Bootstrap { plan: Some(plan()) });
     let devices = USERS[..USER_COUNT - 1].iter().map(add_device);
-    devices.chain([group, cluster]).collect()
+    devices.chain(groups).chain([cluster]).collect()
 }
 
 /// Generates commands, tracking the state needed to keep later commands valid.
@@ -317,7 +321,7 @@ impl Generator<'_> {
     }
 
     fn group(&mut self) -> String {
-        self.choose(&["group.a", "group.a", "group.a", "group.b"])
+        self.choose(&["group.a", "group.a", "group.e2e.c", "group.b"])
             .to_owned()
     }
 
@@ -333,6 +337,8 @@ impl Generator<'_> {
         let index = usize::from(self.byte()) % USER_COUNT;
         Recipient {
             left_ms: 0,
+            keys_digest: self.rarely_with(|it| it.now_ms),
+            wrapped_keys: self.rarely_with(Self::body),
             owner_since_ms: self.rarely_with(|it| it.now_ms),
             user: USERS[index].to_owned(),
             member_number: self.usually(index as u64 + 1),
@@ -376,6 +382,15 @@ impl Generator<'_> {
 
     fn hash(&mut self) -> Bytes {
         vec![self.byte() % 3; 32].into()
+    }
+
+    /// Returns a device record, or nothing for a device without encryption.
+    fn record(&mut self) -> Bytes {
+        if self.flag() {
+            self.hash()
+        } else {
+            Bytes::new()
+        }
     }
 
     /// Returns a hash that is usually empty.
@@ -445,6 +460,11 @@ impl Generator<'_> {
             Kind::MarkRead(_) => Kind::MarkRead(self.read()),
 
             Kind::AddDevice(_) => Kind::AddDevice(self.add_device()),
+            Kind::PublishKeys(_) => Kind::PublishKeys(roost_proto::storage::PublishKeys {
+                user: self.account(),
+                by_device: self.by_device(),
+                record: self.record(),
+            }),
             Kind::RemoveDevice(_) => Kind::RemoveDevice(self.remove_device()),
             Kind::RemoveAccount(_) => Kind::RemoveAccount(self.remove_account()),
             Kind::Expire(_) => Kind::Expire(Expire {

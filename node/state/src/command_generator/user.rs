@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::ShardId;
+use roost_base::ids::UserRef;
 use roost_proto::accounts::{Avatar, UpdateProfileRequest};
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::*;
@@ -39,11 +40,18 @@ impl Generator<'_> {
         self.message_count += 1;
         let now = self.now_ms;
         let number = self.message_count - u64::from(self.rarely());
+        let is_encrypted = UserRef::new(to).is_encrypted_group() != self.rarely();
+        let keys = super::USERS.iter().filter(|_| is_encrypted);
         SendItem {
             id: format!("m{number}"),
             producer_id,
             position,
-            kind: 1 + i32::from(self.byte() % 5),
+            kind: match is_encrypted {
+                true => roost_proto::v1::Kind::Encrypted.into(),
+                false => 1 + i32::from(self.byte() % 5),
+            },
+            wrapped_keys: keys.map(|user| ((*user).to_owned(), self.body())).collect(),
+            keys_digest: self.rarely_with(|it| Some(it.choose(&[0, it.user_row.keys_digest]))),
             body: self.body(),
             file_id: self.rarely_with(Self::name),
             sent_at_ms: self.usually(now),
@@ -90,6 +98,7 @@ impl Generator<'_> {
             device: read.device,
             cursor: self.own_cursor(self.user_row.queue.next_seq.saturating_sub(1)),
             read: self.flag().then(|| read.into()),
+            unreadable: self.sometimes_with(|it| vec![it.range()]),
         }
     }
 
@@ -141,6 +150,7 @@ impl Generator<'_> {
             by_device: self.by_device(),
             has_password: self.rarely(),
             server_key: self.optional_hash(),
+            record: self.record(),
         }
     }
 
@@ -197,6 +207,7 @@ impl Generator<'_> {
             name: self.name(),
             key_hash: vec![8 + self.pin_requests.len() as u8 % 64; 32].into(),
             server_key: self.optional_hash(),
+            record: self.record(),
         }
     }
 
@@ -424,6 +435,7 @@ impl Generator<'_> {
                 name: self.name(),
                 key_hash: self.hash(),
                 token_hash: self.hash(),
+                record: self.record(),
                 issued_ms: self.usually(self.now_ms),
                 expires_ms: self.now_ms + self.number_below(4) * HOUR_MS / 12,
             }),

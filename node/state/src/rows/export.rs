@@ -150,6 +150,7 @@ pub(super) fn settings(_: &User, _: String, settings: AccountSettings) -> Object
         last_seen_ms,
         used_tokens,
         service,
+        device_records,
         // Secrets, and their state.
         link_hash: _,
         link_expires_ms: _,
@@ -182,12 +183,16 @@ pub(super) fn settings(_: &User, _: String, settings: AccountSettings) -> Object
         let service = target.service().as_str_name();
         json!({ "device": target.device, "service": service, "token": target.token })
     });
+    let records = device_records
+        .iter()
+        .map(|it| json!({ "device": it.device, "record_base64": STANDARD.encode(&it.record) }));
     let logins_ms: Vec<_> = used_tokens.iter().map(|token| token.used_ms).collect();
     object(
         "settings",
         json!({
             "has_registration_lock": !lock_hash.is_empty(),
             "push_targets": targets.collect::<Vec<_>>(),
+            "device_records": records.collect::<Vec<_>>(),
             "last_seen_ms": last_seen_ms,
             "recent_logins_ms": logins_ms,
             "has_webhook": service.is_some_and(|service| service.webhook.is_some()),
@@ -247,6 +252,10 @@ pub(super) fn entry(user: &User, (user_id, seq): (String, u64), entry: Entry) ->
     let text = match envelope.kind() {
         Kind::Text | Kind::Unspecified => std::str::from_utf8(&envelope.body).ok(),
         Kind::Data | Kind::Notice | Kind::Stanza | Kind::File | Kind::Custom => None,
+        Kind::Encrypted => {
+            fields["wrapped_keys_base64"] = STANDARD.encode(&envelope.wrapped_keys).into();
+            None
+        }
     };
     match text {
         Some(text) => fields["body"] = text.into(),
@@ -271,7 +280,7 @@ pub(super) fn entry(user: &User, (user_id, seq): (String, u64), entry: Entry) ->
             Body::Custom(custom) => {
                 fields["custom"] = json!({ "type": custom.r#type, "payload": custom.payload });
             }
-            Body::Text(_) | Body::Data | Body::Redacted | Body::Unsupported => {}
+            Body::Text(_) | Body::Data | Body::Redacted | Body::Encrypted | Body::Unsupported => {}
         }
     }
     object("message", fields)

@@ -455,6 +455,7 @@ pub fn ack(user: &str, device: u32, incarnation: u64, seq: u64) -> command::Comm
         user: user.into(),
         device,
         cursor: Some(Cursor { incarnation, seq }),
+        unreadable: Vec::new(),
     })
 }
 

@@ -59,6 +59,7 @@ impl Machine for Counter {
             is_pin_verified: false,
             device: u32::try_from(accounts).unwrap(),
             incarnation: 0,
+            is_encrypted: false,
         }));
         Ok(BatchOutcome {
             outcomes: vec![outcome],

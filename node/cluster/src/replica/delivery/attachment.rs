@@ -297,12 +297,12 @@ pub fn body_bytes(entry: &v1::Entry) -> usize {
     entry
         .envelope
         .as_ref()
-        .map_or(0, |envelope| envelope.body.len())
+        .map_or(0, v1::Envelope::content_bytes)
 }
 
 /// Returns the memory credits that an entry consumes.
 fn memory_bytes(entry: &Entry) -> u64 {
-    let body_bytes = entry.envelope.as_ref().map_or(0, |it| it.body.len());
+    let body_bytes = entry.envelope.as_ref().map_or(0, |it| it.content_bytes());
     body_bytes as u64 + ENTRY_OVERHEAD_BYTES
 }
 

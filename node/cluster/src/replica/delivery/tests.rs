@@ -452,6 +452,7 @@ async fn pushes_of_only_expired_entries_require_credit() {
             incarnation: 1,
             seq: 6,
         }),
+        unreadable: Vec::new(),
     });
     propose(&group, vec![ack]).await;
     wake(&delivery, "bob");

@@ -363,6 +363,7 @@ impl Participant<'_> {
         }
         conn.send_frame(client_frame::Frame::Ack(Ack {
             cursor: self.cursor,
+            unreadable: Vec::new(),
         }));
     }
 }

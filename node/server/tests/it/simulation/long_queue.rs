@@ -28,7 +28,8 @@ fn long_queue_drains_without_pauses() {
         let scenario = Scenario::new(plan(1)).await;
         let from = &scenario.accounts[0];
         let to = &scenario.accounts[4];
-        let (mut sender, now_ms) = connect(&scenario, 0, from).await;
+        let (mut sender, welcome) = connect(&scenario, 0, from).await;
+        let now_ms = welcome.server_time_ms;
         let mut sent = 0;
         for accepted in 0..MESSAGES {
             while sent < MESSAGES.min(accepted + IN_FLIGHT_MAX) {
@@ -62,7 +63,10 @@ fn long_queue_drains_without_pauses() {
                         incarnation: 1,
                         seq: ack_sent,
                     });
-                    receiver.send_frame(ToServer::Ack(Ack { cursor }));
+                    receiver.send_frame(ToServer::Ack(Ack {
+                        cursor,
+                        unreadable: Vec::new(),
+                    }));
                 }
             }
         };

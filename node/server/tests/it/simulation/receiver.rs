@@ -146,6 +146,7 @@ impl Receiver<'_> {
                 client: client_state.epoch,
                 on_first_frame: true,
                 received_seqs: Vec::new(),
+                unreadable: Vec::new(),
             }),
             ..Hello::default()
         };
@@ -358,6 +359,7 @@ impl Receiver<'_> {
         });
         let ack = Ack {
             cursor: Some(cursor),
+            unreadable: Vec::new(),
         };
         conn.send_frame(client_frame::Frame::Ack(ack));
     }
@@ -373,6 +375,7 @@ impl Receiver<'_> {
             client_state.invalid_ack = Some(Cursor { seq, ..cursor });
             conn.send_frame(client_frame::Frame::Ack(Ack {
                 cursor: client_state.invalid_ack,
+                unreadable: Vec::new(),
             }));
         }
     }

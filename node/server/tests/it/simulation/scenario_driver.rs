@@ -157,6 +157,18 @@ impl Scenario {
         key: [u8; 32],
         watches_receipts: bool,
     ) -> Account {
+        (self.add_device_with_record(user, device, key, watches_receipts, &[])).await
+    }
+
+    /// Like [`Self::add_device`]. With a `record`, the account is encrypted.
+    pub(super) async fn add_device_with_record(
+        &self,
+        user: &str,
+        device: u32,
+        key: [u8; 32],
+        watches_receipts: bool,
+        record: &'static [u8],
+    ) -> Account {
         let hash = DeviceKey::parse(&key)
             .expect("the key is 32 bytes long")
             .hash();
@@ -164,6 +176,7 @@ impl Scenario {
             user: user.to_owned(),
             name: format!("device-{device}"),
             key_hash: hash.as_bytes().to_vec().into(),
+            record: record.into(),
             ..AddDevice::default()
         };
         let router = self.cluster.router(0).expect("all nodes are running");

@@ -316,6 +316,9 @@ impl<'a> Sender<'a> {
             status_of: None,
             last_removal: None,
             excluded: Vec::new(),
+            is_hidden: false,
+            keys_digest: None,
+            wrapped_keys: Default::default(),
         }
     }
 

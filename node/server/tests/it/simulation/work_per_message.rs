@@ -214,7 +214,8 @@ impl Clients<'_> {
     async fn run(&self, account: &Account, number: usize) {
         let load = self.load;
         let mut rng = self.scenario.rng(6, number as u64);
-        let (mut conn, now_ms) = connect(self.scenario, rng.random_range(0..NODES), account).await;
+        let (mut conn, welcome) = connect(self.scenario, rng.random_range(0..NODES), account).await;
+        let now_ms = welcome.server_time_ms;
         let contact = user((number + rng.random_range(1..load.users)) % load.users);
         let to = if load.is_group { GROUP } else { &contact };
         let mean_s = load.users as f64 * f64::from(load.devices) / load.messages_per_second;
@@ -256,7 +257,10 @@ impl Clients<'_> {
             let seq = entry.seq;
             let envelope = entry.envelope.unwrap_or_default();
             let cursor = Some(Cursor { incarnation, seq });
-            conn.send_frame(ToServer::Ack(Ack { cursor }));
+            conn.send_frame(ToServer::Ack(Ack {
+                cursor,
+                unreadable: Vec::new(),
+            }));
             if envelope.kind() != Kind::Text || !envelope.to.is_empty() {
                 continue;
             }

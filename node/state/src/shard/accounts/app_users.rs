@@ -103,6 +103,7 @@ fn log_in(
         user: user_id.to_owned(),
         name: token.name.clone(),
         key_hash: token.key_hash.clone(),
+        record: token.record.clone(),
         ..AddDevice::default()
     };
     let outcome =

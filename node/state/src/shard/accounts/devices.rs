@@ -9,13 +9,14 @@
 
 use roost_base::auth::Hash;
 use roost_base::ids::UserRef;
+use roost_proto::encryption;
 use roost_proto::storage::{
     AddDevice, Device, DeviceOutcome, Outcome, Register, RemoveDevice, RenameDevice, TouchDevice,
     User, job, outcome,
 };
 use roost_proto::v1::Code;
 
-use super::{former_devices, lifecycle, pubsub, settings, token_revocation};
+use super::{former_devices, keys, lifecycle, pubsub, settings, token_revocation};
 use crate::shard::delivery::notices::{self, DeviceChange};
 use crate::shard::delivery::{push_eligibility, push_jobs};
 use crate::shard::engine::context::{Account, Context};
@@ -72,7 +73,9 @@ pub(crate) fn add_to_account(
             "a device with this name already exists with a different key",
         );
     }
-    let is_full = user.devices.len() >= ctx.limits.devices_max as usize;
+    let is_encrypted = keys::admit(user, &add.record)?;
+    let is_full = user.devices.len() >= ctx.limits.devices_max as usize
+        || is_encrypted && user.devices.len() >= encryption::DEVICES_MAX;
     if is_full && !by_token {
         return reject(
             Code::TooManyDevices,
@@ -111,10 +114,24 @@ pub(crate) fn add_to_account(
     // XMPP clients and webhooks would take old messages for new ones.
     let is_service = user.id.is_service() && add.name == history::SERVICE_DEVICE_NAME;
     position_in_history(ctx, user, &mut device, !add.has_password && !is_service)?;
-    let outcome = device_outcome(user, &device);
-    user.devices.push(device);
+    let outcome = push(ctx, user, device, is_encrypted.then(|| add.record.clone()))?;
     count_changed(ctx, user, user.devices.len() - 1);
     Ok(outcome)
+}
+
+/// Stores a new device, with its record if the account is encrypted.
+fn push(
+    ctx: &mut Context<'_>,
+    user: &mut Account<'_>,
+    device: Device,
+    record: Option<bytes::Bytes>,
+) -> Result<Outcome, Error> {
+    user.devices.push(device.clone());
+    keys::set(ctx, user, device.device, record)?;
+    if user.is_encrypted() {
+        keys::notify_groups(ctx, user)?;
+    }
+    Ok(device_outcome(user, &device))
 }
 
 /// Replaces all devices of a phone number's account with a new one, which receives only the
@@ -138,8 +155,8 @@ pub(crate) fn replace_all(
     user.owner.discarded_copies_seq = user.queue.last_seq();
     user.owner.first_device = device.device;
     history::discard(user);
-    let outcome = device_outcome(user, &device);
-    user.devices.push(device);
+    let record = Some(register.record.clone()).filter(|it| !it.is_empty());
+    let outcome = push(ctx, user, device, record)?;
     acks::trim_and_report(ctx, user)?;
     receipt_inbox::start_trim(ctx, user)?;
     for device in old_devices.iter().filter(|_| is_same_owner) {
@@ -155,6 +172,7 @@ pub(crate) fn device_outcome(user: &User, device: &Device) -> Outcome {
         device: device.device,
         incarnation: user.incarnation,
         is_pin_verified: false,
+        is_encrypted: user.is_encrypted(),
     }))
 }
 
@@ -337,6 +355,7 @@ fn remove_where(
             notices::notify_device_change(ctx, user, device, change)?;
         }
     }
+    keys::prune(ctx, user)?;
     // The removed device may know the current link code.
     settings::revoke_link_code(ctx, user.id)?;
     if user.devices.is_empty() {

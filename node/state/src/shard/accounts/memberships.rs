@@ -171,7 +171,8 @@ pub(crate) fn recipient(user: &Account<'_>, row: &MembershipRow) -> Recipient {
         member_number: row.member_number,
         joined_at: row.joined_at,
         owner_since_ms: user.owner.since_ms,
-        left_ms: 0,
+        keys_digest: user.keys_digest,
+        ..Recipient::default()
     }
 }
 

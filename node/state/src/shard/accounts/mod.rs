@@ -7,6 +7,7 @@ pub(crate) mod departures;
 pub(crate) mod devices;
 pub(crate) mod erasure_tombstone;
 pub(crate) mod former_devices;
+pub(crate) mod keys;
 pub(crate) mod lifecycle;
 pub(crate) mod lockout;
 pub(crate) mod lookup_budget;

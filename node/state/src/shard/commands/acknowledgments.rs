@@ -15,7 +15,7 @@ use crate::shard::queue::read_marks::{self, Audience};
 pub(crate) fn ack(ctx: &mut Context<'_>, ack: &Ack) -> Handled {
     let (mut user, index) = find_device(ctx, &ack.user, ack.device)?;
     let old_seq = user.devices[index].cursor_seq;
-    let progress = acks::advance(ctx, &mut user, index, ack.cursor.unwrap_or_default())?;
+    let progress = acks::advance(ctx, &mut user, index, ack)?;
     if user.devices[index].cursor_seq > old_seq {
         push_eligibility::reset(ctx, &mut user.devices[index]);
     }

@@ -14,7 +14,7 @@ use roost_proto::storage::{DedupEntry, Entry, Send, SendItem, SendOrigin, SendOu
 use roost_proto::v1::{Code, Cursor, Envelope, Error as Rejection, Relation, SendResponse, Status};
 
 use crate::rows::{self, View as _};
-use crate::shard::accounts::lookup_budget;
+use crate::shard::accounts::{keys, lookup_budget};
 use crate::shard::delivery::{inbox, media};
 use crate::shard::engine::context::{Account, Context};
 use crate::shard::engine::effects::SenderUsage;
@@ -265,7 +265,7 @@ impl Sending<'_> {
             }
             redaction::authorize(self.from, item)?;
         }
-        let envelope = self.envelope(ctx, item);
+        let mut envelope = self.envelope(ctx, item);
         // A message that a user sends to themselves already reaches all of their devices. Files are
         // stored on their owner's shard, which needs a copy of the message to track who received
         // the file and when the message is deleted.
@@ -280,7 +280,11 @@ impl Sending<'_> {
         }
         let copy = needs_copy.then(|| envelope.clone());
         let row = match &mut self.target {
-            Target::User(user) if !user.removed => enqueue(ctx, user, self.pair, envelope, item)?,
+            Target::User(user) if !user.removed => {
+                keys::check_digest(item, || user.keys_digest)?;
+                envelope.wrapped_keys = item.keys_for(self.to.as_str());
+                enqueue(ctx, user, self.pair, envelope, item)?
+            }
             Target::Group(group) => {
                 let message_ref = Some(group.next_ref());
                 let order = order::in_group(&group.row, item);
@@ -302,6 +306,7 @@ impl Sending<'_> {
                 message_ref: row.message_ref,
                 order: row.order,
                 is_moderation: false,
+                wrapped_keys: item.keys_for(self.from.as_str()),
                 ..copy
             };
             outbox::enqueue_copy(ctx, copy, item.ttl_ms)?;

@@ -11,8 +11,8 @@ use roost_proto::v1::Code;
 use super::{acknowledgments, deletion, inbound, jobs, send};
 use crate::rows::{Leap, Txn};
 use crate::shard::accounts::{
-    app_users, chat_states, contacts, devices, lifecycle, lockout, lookup_budget, peers, profiles,
-    pubsub, service_accounts, settings, sign_up, sms_budget,
+    app_users, chat_states, contacts, devices, keys, lifecycle, lockout, lookup_budget, peers,
+    profiles, pubsub, service_accounts, settings, sign_up, sms_budget,
 };
 use crate::shard::delivery::{media, push_jobs, service_events};
 use crate::shard::engine::context::Context;
@@ -167,6 +167,7 @@ fn dispatch(ctx: &mut Context<'_>, command: &Command) -> Handled {
         Kind::Retract(retract) => pubsub::retract(ctx, retract),
         Kind::ChangeGroup(change) => management::change(ctx, change),
         Kind::SetPushTarget(set) => push_jobs::set(ctx, set),
+        Kind::PublishKeys(publish) => keys::publish(ctx, publish),
         Kind::WakeDevices(wake) => push_jobs::schedule(ctx, wake),
         Kind::ChangeMedia(change) => media::change(ctx, change),
         Kind::AddAppUser(add) => app_users::add(ctx, add),

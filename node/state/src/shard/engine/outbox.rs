@@ -153,7 +153,8 @@ pub(crate) fn backlogged_recipients(
     for (destination, members) in group_by_shard(ctx, to) {
         let head = head(ctx, destination)?;
         let rows = members.len().div_ceil(GROUP_ROW_USERS_MAX) as u64;
-        let bytes = head.copy_bytes.saturating_add(rows * entry_bytes(message));
+        let bytes = rows * entry_bytes(message) + key_bytes(&members);
+        let bytes = head.copy_bytes.saturating_add(bytes);
         if head.rows + rows > factor * COPIES_MAX || bytes > factor * COPY_BYTES_MAX {
             backlogged_users.extend(members.into_iter().map(|member| member.user));
         }
@@ -414,16 +415,22 @@ fn delete_row(ctx: &mut Context<'_>, head: &mut OutboxHead, key: (OutboxId, u64)
 /// result depends only on fields that will not change in future versions, so that deleting it
 /// subtracts exactly the amount that appending it added.
 pub(crate) fn entry_bytes(envelope: &Envelope) -> u64 {
-    (envelope.body.len() + envelope.id.len() + envelope.from.len()) as u64
+    (envelope.content_bytes() + envelope.id.len() + envelope.from.len()) as u64
 }
 
 /// Returns the number of bytes that an item counts toward the copy limit.
 fn copy_bytes(item: &OutboxItem) -> u64 {
     match &item.content {
         Some(Content::Copy(copy)) => copy.envelope.as_ref().map_or(0, entry_bytes),
-        Some(Content::GroupMessage(message)) => message.envelope.as_ref().map_or(0, entry_bytes),
+        Some(Content::GroupMessage(message)) => {
+            message.envelope.as_ref().map_or(0, entry_bytes) + key_bytes(&message.to)
+        }
         _ => 0,
     }
+}
+
+fn key_bytes(recipients: &[Recipient]) -> u64 {
+    (recipients.iter().map(|it| it.wrapped_keys.len() as u64)).sum()
 }
 
 fn as_watermark(item: &OutboxItem) -> Option<&Receipt> {

@@ -22,6 +22,7 @@ use roost_proto::v1::{
 use super::group_state::{self, Group, MUTED, NOT_A_MEMBER};
 use super::{file_recipients, former_members, group_receipts};
 use crate::rows::{self, View as _};
+use crate::shard::accounts::keys;
 use crate::shard::engine::context::Context;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{Handled, reject};
@@ -52,6 +53,7 @@ pub(crate) fn post(
         let reason = "the group was restored or created again, and may have a removed member";
         return reject(Code::Forbidden, reason);
     }
+    check_encryption(group, &envelope, item)?;
     if let Some(target) = envelope.relates_to.as_deref().filter(|it| it.redacts()) {
         authorize_redaction(ctx, group, sender, target, restriction)?;
     }
@@ -63,10 +65,13 @@ pub(crate) fn post(
     let edited_seq = message_index::edited_ref(&envelope).map(|target| target.seq);
     let end = edited_seq.or(deleted_seq.filter(|_| !former_members::is_full(group)));
     let sender = sender.0;
-    let recipients = group_state::recipients(&group.members, |number, it| {
+    let mut recipients = group_state::recipients(&group.members, |number, it| {
         let was_sent = end.is_none_or(|end| it.added_at_seq < end) || former.contains_key(&it.user);
         number != sender && was_sent
     });
+    if !item.wrapped_keys.is_empty() {
+        (recipients.iter_mut()).for_each(|it| it.wrapped_keys = item.keys_for(&it.user));
+    }
     file_recipients::record(ctx, group.id, &envelope, &recipients, item.ttl_ms)?;
     group_receipts::start_tracking(ctx, group, sender, &recipients, &envelope)?;
     let envelope = group.assign_seq(envelope);
@@ -79,6 +84,28 @@ pub(crate) fn post(
         delete_for_former_members(ctx, seq, former, &envelope, item.ttl_ms)?;
     }
     Ok(notify_undelivered(ctx, &envelope, skipped_users)?)
+}
+
+/// Rejects a message that would be readable in an encrypted group, or was prepared for other
+/// members or devices.
+fn check_encryption(group: &Group<'_>, envelope: &Envelope, item: &SendItem) -> Handled<()> {
+    let is_encrypted = envelope.kind() == Kind::Encrypted;
+    if !group.id.is_encrypted_group() {
+        return match is_encrypted {
+            true => reject(Code::Forbidden, "this group is not encrypted"),
+            false => Ok(()),
+        };
+    }
+    let relation = envelope.relates_to.as_ref().map(|it| it.relation());
+    if !(is_encrypted || relation == Some(Relation::Deletion) && envelope.body.is_empty()) {
+        return reject(
+            Code::Forbidden,
+            "this group accepts only encrypted messages",
+        );
+    }
+    keys::check_digest(item, || {
+        keys::group_digest(group.id, group.members.values())
+    })
 }
 
 /// Returns the seq of the message that `envelope` deletes, if the group still tracks that message.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::ids::UserRef;
+use roost_proto::encryption;
 use roost_proto::storage::{
     AccessList, GroupEdit, GroupReceipts, GroupRow, JoinState, MemberRow, Recipient, job,
 };
@@ -269,7 +270,9 @@ impl Draft<'_> {
             if !is_individual(user) || self.numbers.contains_key(user.as_str()) {
                 continue;
             }
-            let Some(slot) = slots.next() else {
+            let is_full =
+                self.id.is_encrypted_group() && self.members.len() >= encryption::MEMBERS_MAX;
+            let Some(slot) = slots.next().filter(|_| !is_full) else {
                 return false;
             };
             let number = member_number(self.row.next_member, slot);
@@ -282,6 +285,7 @@ impl Draft<'_> {
                 added_at_seq: self.row.next_seq,
                 joined_at: None,
                 owner_since_ms: 0,
+                keys_digest: 0,
             };
             self.members.insert(number, member);
             self.numbers.insert(user.to_owned(), number);

@@ -33,7 +33,7 @@ use crate::storage::Error;
 pub const NAMES_MAX: usize = MEMBERS_MAX;
 
 const NO_SUCH_GROUP: &str = "no such group";
-const GROUP_FULL: &str = "a group can have at most 1,024 members";
+const GROUP_FULL: &str = "a group can have at most 1,024 members, or 256 if it is encrypted";
 
 /// Maximum time to wait for all shards to respond before announcing new members.
 const ANNOUNCE_DELAY_MS: u64 = 1_000;
@@ -334,6 +334,9 @@ pub(crate) fn handle_response(
         row.joined_at = member.joined_at;
         // After a clock fault, the member's time may be in the future.
         row.owner_since_ms = member.owner_since_ms.min(ctx.now());
+        if id.is_encrypted_group() {
+            row.keys_digest = member.keys_digest;
+        }
         if row.join_state() == JoinState::Pending {
             row.set_join_state(JoinState::Unannounced);
         }

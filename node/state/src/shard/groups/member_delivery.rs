@@ -50,7 +50,7 @@ pub(crate) fn deliver(ctx: &mut Context<'_>, message: &GroupMessage) -> Result<D
         let membership = message.membership();
         let Some(mut user) = ctx.account(user_id)? else {
             if !matches!(membership, Membership::Leave | Membership::Former) {
-                response.non_members.push(recipient.clone());
+                response.non_members.push(without_keys(recipient));
             }
             continue;
         };
@@ -76,6 +76,7 @@ pub(crate) fn deliver(ctx: &mut Context<'_>, message: &GroupMessage) -> Result<D
         }
         let envelope = Envelope {
             member: recipient.member_number,
+            wrapped_keys: recipient.wrapped_keys.clone(),
             body: match &change {
                 Some(change) => notice_body_for(change, user_id, membership),
                 None => envelope.body.clone(),
@@ -125,6 +126,13 @@ fn update_membership(
             departures::add(ctx, user.id, member)?;
             return Ok(true);
         }
+        // This declines an invitation, and ends the membership of an account that has lost its keys.
+        _ if member.group.is_encrypted_group() && !user.is_encrypted() => {
+            if let Some(row) = memberships::find(ctx, user.id, member)? {
+                memberships::remove(ctx, user.id, member.group, row)?;
+            }
+            None
+        }
         Membership::Join => memberships::join(ctx, user, member, change)?,
         Membership::Unchanged | Membership::Check => {
             if let Some(mut row) = memberships::find(ctx, user.id, member)? {
@@ -136,9 +144,16 @@ fn update_membership(
     };
     match &row {
         Some(row) => response.joined.push(memberships::recipient(user, row)),
-        None => response.non_members.push(recipient.clone()),
+        None => response.non_members.push(without_keys(recipient)),
     }
     Ok(row.is_some())
+}
+
+fn without_keys(recipient: &Recipient) -> Recipient {
+    Recipient {
+        wrapped_keys: Bytes::new(),
+        ..recipient.clone()
+    }
 }
 
 /// Returns the group change in a notice, if any.

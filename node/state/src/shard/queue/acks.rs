@@ -8,7 +8,8 @@
 //! With server-side [`history`], an entry is also needed until it leaves the history window.
 
 use roost_base::failpoints::{self, Failpoint};
-use roost_proto::v1::{Code, Cursor};
+use roost_proto::storage::Ack;
+use roost_proto::v1::Code;
 
 use super::{cleanup_schedule, delivery_tracking, entries, eviction, seq_gaps, withheld};
 use crate::shard::engine::context::{Account, Context};
@@ -23,14 +24,15 @@ const ACK_STEP_ENTRIES_MAX: u64 = 4096;
 /// Maximum number of entries at or below `trimmable_seq` that one command deletes.
 const TRIM_STEP_ENTRIES_MAX: usize = 4096;
 
-/// Advances the cursor of the device at `index` toward `requested`, sends delivery receipts, and
-/// deletes entries that every device has acked. Returns whether it stopped short of `requested`.
+/// Advances the cursor of the device at `index` toward that of `ack`, sends delivery receipts, and
+/// deletes entries that every device has acked. Returns whether it stopped short.
 pub(crate) fn advance(
     ctx: &mut Context<'_>,
     user: &mut Account<'_>,
     index: usize,
-    requested: Cursor,
+    ack: &Ack,
 ) -> Handled<Progress> {
+    let requested = ack.cursor.unwrap_or_default();
     let is_past_end =
         requested.seq >= user.queue.next_seq && !failpoints::is_enabled(Failpoint::CursorUnchecked);
     if requested.incarnation != user.incarnation || is_past_end {
@@ -45,6 +47,9 @@ pub(crate) fn advance(
     let max_rank = seq_gaps::rank(lost, start).saturating_add(ACK_STEP_ENTRIES_MAX);
     let seq = requested.seq.min(seq_gaps::seq_at_rank(lost, max_rank));
     if seq > user.devices[index].cursor_seq {
+        if !ack.unreadable.is_empty() {
+            delivery_tracking::mark_unreadable(ctx, user, &ack.unreadable, seq)?;
+        }
         let before = (user.devices[index].cursor_seq, user.queue.clone());
         user.devices[index].cursor_seq = seq;
         user.queue.delivered_seq = user.queue.delivered_seq.max(seq);

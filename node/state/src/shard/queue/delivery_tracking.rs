@@ -11,6 +11,9 @@
 //! reported. When an account is removed, its undelivered messages are reported as well, so that the
 //! group stops waiting for that member.
 //!
+//! An encrypted message counts as delivered only if the first device that acks it can read it (C6).
+//! Otherwise, its sender gets an *expired* receipt, or an `UndeliveredNotice` in a group.
+//!
 //! Entries without a sender ([`entries::has_sender`]) do not generate receipts, and
 //! [`withheld`] ones are reported as if the user were offline.
 
@@ -18,11 +21,12 @@ use std::collections::BTreeMap;
 
 use roost_base::ids::UserRef;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{GroupReceipt, OutboxItem};
-use roost_proto::v1::{Range, Receipt, Status};
+use roost_proto::storage::{GroupReceipt, OutboxItem, User};
+use roost_proto::v1::{Range, Receipt, Status, UndeliveredNotice};
 
 use super::entries::{self, EntryHeader};
 use super::{consent, dedup, refs, withheld};
+use crate::rows;
 use crate::shard::engine::context::{Account, Context};
 use crate::shard::engine::outbox;
 use crate::shard::engine::results::Admission;
@@ -30,6 +34,24 @@ use crate::storage::Error;
 
 /// Maximum number of entries that one step reads in order to notify their senders.
 const REPORT_STEP_ENTRIES_MAX: usize = 4096;
+
+/// Marks the encrypted messages in `ranges` that a device is the first to ack, up to `last`.
+pub(crate) fn mark_unreadable(
+    ctx: &Context<'_>,
+    user: &Account<'_>,
+    ranges: &[Range],
+    last: u64,
+) -> Result<(), Error> {
+    for header in entries::headers(ctx, user.id, user.queue.delivered_seq + 1, last) {
+        let EntryHeader {
+            seq, is_encrypted, ..
+        } = header?;
+        if is_encrypted && ranges.iter().any(|it| (it.first..=it.last).contains(&seq)) {
+            (ctx.txn.modify_or_default(rows::Entry, (user.id, seq))?).is_unreadable = true;
+        }
+    }
+    Ok(())
+}
 
 /// Advances the delivered mark past deleted entries, and sends *delivered* receipts for a bounded
 /// number of entries up to the mark. Returns `OutboxFull` if the outbox is full.
@@ -45,7 +67,8 @@ pub(crate) fn report_delivered(
     let first = user.queue.receipts_issued_seq + 1;
     let last = user.queue.delivered_seq;
     let entries = entries::load_headers(ctx, user.id, first, last, REPORT_STEP_ENTRIES_MAX)?;
-    if send(ctx, user, Report::of_delivered(entries.iter()), Vec::new())?.is_outbox_full() {
+    let report = Report::of_acked(user, entries.iter());
+    if send(ctx, user, report, Vec::new())?.is_outbox_full() {
         return Ok(Admission::OutboxFull);
     }
     user.queue.receipts_issued_seq = match entries.last() {
@@ -70,7 +93,7 @@ pub(crate) fn report_removed(
     let unreported = delivered
         .iter()
         .filter(|it| it.seq > user.queue.receipts_issued_seq);
-    let mut report = Report::of_delivered(unreported);
+    let mut report = Report::of_acked(user, unreported);
     report
         .expired
         .extend(undelivered.iter().filter(|it| is_reported(it)));
@@ -105,20 +128,30 @@ pub(crate) fn report_read(
 #[derive(Default)]
 struct Report<'a> {
     expired: Vec<&'a EntryHeader>,
+    /// The group messages that this member could not read.
+    undelivered: Vec<&'a EntryHeader>,
     /// By sender: the status, the last ref, and the device that sent that message.
     watermarks: BTreeMap<&'a str, (Status, u64, u32)>,
     group_receipts: Vec<OutboxItem>,
 }
 
 impl<'a> Report<'a> {
-    /// Reports a delivered prefix of the queue.
-    fn of_delivered(entries: impl Iterator<Item = &'a EntryHeader> + Clone) -> Self {
-        let direct = entries.clone().filter(|it| is_reported(it));
+    /// Reports an acked prefix of the queue. An unencrypted account has no device that could say
+    /// which messages it cannot read.
+    fn of_acked(user: &User, entries: impl Iterator<Item = &'a EntryHeader> + Clone) -> Self {
+        let has_keys = user.is_encrypted();
+        let is_lost = move |it: &&EntryHeader| it.is_encrypted && (it.is_unreadable || !has_keys);
+        let (lost, delivered) = (
+            entries.clone().filter(is_lost),
+            entries.filter(move |it| !is_lost(it)),
+        );
+        let direct = delivered.clone().filter(|it| is_reported(it));
         let watermark = |it: &EntryHeader| (Status::Delivered, it.message_ref.seq, it.device);
         Self {
-            expired: Vec::new(),
+            expired: lost.clone().filter(|it| is_reported(it)).collect(),
+            undelivered: lost.filter(|it| it.has_sender && it.member != 0).collect(),
             watermarks: direct.map(|it| (&it.from[..], watermark(it))).collect(),
-            group_receipts: group_receipts_for(entries, false),
+            group_receipts: group_receipts_for(delivered, false),
         }
     }
 }
@@ -202,6 +235,17 @@ fn send(
         ));
     }
     items.extend(report.group_receipts);
+    items.extend(report.undelivered.iter().map(|message| {
+        let notice = UndeliveredNotice {
+            group: message.group.clone(),
+            id: message.id.clone(),
+            members: vec![user.id.to_owned()],
+        };
+        OutboxItem {
+            sender_device: message.device,
+            ..outbox::item(&message.from, Content::Undelivered(notice))
+        }
+    }));
     if outbox::enqueue_receipts(ctx, items)?.is_outbox_full() {
         return Ok(Admission::OutboxFull);
     }

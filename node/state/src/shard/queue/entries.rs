@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use roost_base::ids::{UserHash, UserRef};
 use roost_proto::storage::Entry;
-use roost_proto::v1::{Cursor, Envelope};
+use roost_proto::v1::{Cursor, Envelope, Kind};
 
 use super::{cleanup_schedule, history, message_index};
 use crate::rows::{self, View as _};
@@ -23,6 +23,10 @@ pub(crate) struct EntryHeader {
     pub(crate) has_sender: bool,
     /// See `Entry.is_withheld`.
     pub(crate) is_withheld: bool,
+    /// Whether the entry has an encrypted body.
+    pub(crate) is_encrypted: bool,
+    /// See `Entry.is_unreadable`.
+    pub(crate) is_unreadable: bool,
     /// Empty for a direct message.
     pub(crate) group: String,
     /// In a group, the member number of the queue's owner.
@@ -48,6 +52,8 @@ impl EntryHeader {
             bytes: entry_bytes(&envelope),
             has_sender: has_sender(&envelope),
             is_withheld: entry.is_withheld,
+            is_encrypted: envelope.kind == Kind::Encrypted as i32 && !envelope.is_redacted,
+            is_unreadable: entry.is_unreadable,
             group: envelope.group,
             member: envelope.member,
             message_ref: envelope.message_ref.unwrap_or_default(),
@@ -94,6 +100,7 @@ pub(crate) fn new(
         expires_ms: ctx.now().saturating_add(ttl_ms),
         charged_user_hash: holder.map_or_else(Bytes::new, |hash| Bytes::copy_from_slice(&hash.0)),
         is_withheld: false,
+        is_unreadable: false,
     }
 }
 
@@ -177,9 +184,9 @@ pub(crate) fn redact_body(
     let Some(envelope) = entry.envelope.as_mut().filter(|it| !it.is_redacted) else {
         return Ok(());
     };
-    let old_length = envelope.body.len();
+    let old_length = envelope.content_bytes();
     redact(envelope);
-    let bytes = (old_length - envelope.body.len()) as u64;
+    let bytes = (old_length - envelope.content_bytes()) as u64;
     subtract_usage(ctx, user, seq, holder(&entry), (0, bytes))
 }
 
@@ -203,7 +210,7 @@ pub(crate) fn withdraw(
 
 /// Removes all of a message's content.
 pub(crate) fn redact_all(message: &mut Envelope) {
-    message.body = Bytes::new();
+    (message.body, message.wrapped_keys) = Default::default();
     message.file_id.clear();
     message.is_redacted = true;
 }

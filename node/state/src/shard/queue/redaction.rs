@@ -171,10 +171,12 @@ fn is_by_former_owner(target: &Envelope, revision: &Envelope) -> bool {
     target.from == revision.from && written_ms < revision.owner_since_ms
 }
 
-/// Removes what an edit or deletion supersedes. An edit replaces only the caption of a file.
+/// Removes what an edit or deletion supersedes. An edit replaces only the caption of a file. It
+/// leaves an encrypted message, without which a device could not tell what is being edited.
 fn remove_content(message: &mut Envelope, relation: Relation) {
     let is_earlier_edit = message.relates_to.as_ref().is_some_and(|it| it.redacts());
-    if relation == Relation::Deletion || message.file_id.is_empty() || is_earlier_edit {
+    let is_replaced = message.file_id.is_empty() && message.kind() != Kind::Encrypted;
+    if relation == Relation::Deletion || is_replaced || is_earlier_edit {
         entries::redact_all(message);
     } else if let Some(file) = file_without_caption(message) {
         (message.kind, message.body) = (Kind::File.into(), file.into());
@@ -193,6 +195,7 @@ fn file_without_caption(message: &Envelope) -> Option<Vec<u8>> {
             filter_fields(value.get(..length)?, |number| number != CAPTION_FIELD)
         }
         Kind::Unspecified | Kind::Text | Kind::Data | Kind::Notice | Kind::Custom => None,
+        Kind::Encrypted => None,
     }
 }
 

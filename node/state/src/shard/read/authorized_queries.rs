@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use roost_base::auth::ClusterSecret;
 use roost_base::ids::{InvalidId, UserId, UserRef};
-use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
+use roost_proto::accounts::{ChatKeys, Group, GroupList, GroupReceipts, Profile};
 use roost_proto::peer::{
     AccessListEntry, AccessListPage, AccountState, DeviceSummary, EphemeralRequest, FindUsers,
     FoundUsers, ListUsers, LookupBudget, ProfileSummary, PublishedItem, PublishedItems,
-    PublishedTopic, ReadAccessList, ReadFileRecipients, ReadGroup, ReadGroupReceipts,
+    PublishedTopic, ReadAccessList, ReadFileRecipients, ReadGroup, ReadGroupReceipts, ReadKeys,
     ReadLookupBudget, ReadMedia, ReadProfile, ReadPublishedItems, UserList, UserSummary,
 };
 use roost_proto::storage::{
@@ -19,6 +19,7 @@ use roost_proto::v1::{ChatState, ChatStates, Cursor, ephemeral_event};
 
 use super::reader::Reader;
 use crate::rows::{self, View as _};
+use crate::shard::accounts::keys;
 use crate::shard::accounts::lookup_budget::{lookup_hash, lookup_wait_ms};
 use crate::shard::accounts::pubsub::TOPIC_DEFAULT;
 use crate::shard::groups::file_recipients::{file_hash, recipient_hash};
@@ -240,6 +241,34 @@ pub fn profile(reader: &Reader<'_>, request: &ReadProfile) -> Result<Profile, Er
     Ok(profile)
 }
 
+/// Returns a user's keys, unless the requester may not write to them. A block does not hide them,
+/// because the requester must not notice it (C16).
+pub fn keys(
+    reader: &Reader<'_>,
+    request: &ReadKeys,
+    restricts_app_users: bool,
+) -> Result<ChatKeys, Error> {
+    let user = UserId::parse(&request.user)?;
+    let requester = UserId::parse(&request.requester)?;
+    if restricts_app_users && !consent::may_contact(reader, requester.to_ref(), user.to_ref())? {
+        return Ok(ChatKeys::default());
+    }
+    keys_of(reader, std::slice::from_ref(&request.user))
+}
+
+/// Returns the keys of those of the users who have an account. The caller authorizes the request.
+pub fn keys_of(reader: &Reader<'_>, users: &[String]) -> Result<ChatKeys, Error> {
+    let mut found = ChatKeys::default();
+    for user in users {
+        let id = UserId::parse(user)?;
+        if let Some(row) = reader.user(id.to_ref())?.filter(|row| !row.removed) {
+            let keys = keys::of(&row, &reader.account(id.to_ref())?);
+            found.users.insert(user.clone(), keys);
+        }
+    }
+    Ok(found)
+}
+
 /// Returns those of the requested users who have an account that is visible to the requester.
 pub fn find_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers, Error> {
     let mut users = Vec::new();
@@ -324,6 +353,7 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
     let group = UserId::parse(&request.group)?;
     let requester = &request.requester;
     let (row, members) = reader.group(group.to_ref())?;
+    let keys_digest = keys::group_digest(group.to_ref(), members.values());
     let members: Vec<_> = members
         .iter()
         .filter(|(_, row)| !(request.is_for_backend && UserId::is_phone_user(&row.user)))
@@ -349,6 +379,7 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
             .avatar_id,
         newest_seq: row.next_seq - 1,
         mute_ends_ms: mute.number,
+        keys_digest,
         ..Group::default()
     })
 }

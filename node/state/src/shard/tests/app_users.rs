@@ -20,6 +20,7 @@ pub(super) fn log_in(shard: &mut Shard, token: u8, key: u8) -> Result<u32, Code>
         token_hash: vec![token; 32].into(),
         expires_ms: NOON_MS + TOKEN_LIFE_MAX_MS,
         issued_ms: NOON_MS,
+        record: Default::default(),
     };
     match shard.apply_one(add_user(ANN, Some(device))) {
         outcome::Outcome::Device(added) => Ok(added.device),

@@ -39,6 +39,7 @@ pub(super) fn with_correct_pin(number: u8, key: u8) -> Register {
         name: "phone".into(),
         key_hash: vec![key; 32].into(),
         server_key: Bytes::new(),
+        record: Default::default(),
     }
 }
 

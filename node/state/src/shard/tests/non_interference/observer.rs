@@ -119,6 +119,8 @@ impl World {
             Request::ReadChatStates(_) => show("chats", queries::chat_states(reader, user_id)),
             Request::ReadGroups(_) => show("groups", queries::groups(reader, user_id)),
             Request::ReadProfile(it) => show("profile", queries::profile(reader, &it)),
+            Request::ReadKeys(it) => show("keys", queries::keys(reader, &it, false)),
+            Request::ReadMemberKeys(_) => unreachable!("returns what `ReadKeys` does"),
             Request::FindUsers(it) => show("found users", queries::find_users(reader, it)),
             Request::ReadPublishedItems(it) => show("topics", queries::published(reader, &it)),
             Request::ReadGroup(it) => show("group", queries::group(reader, &it)),
@@ -187,6 +189,7 @@ fn requests(user: Name) -> Vec<Request> {
         }));
     }
     for peer in USERS {
+        requests.push(Request::ReadKeys(ReadKeys { user: peer.into(), requester: me() }));
         let events = [
             Event::Typing(true), Event::Presence(Presence::default()), Event::Iq(XmppIq::default()),
         ];
