@@ -38,6 +38,7 @@ async fn main() -> Result<()> {
         ca_file: Some(certificate),
         proxy: None,
         is_background: false,
+        encryption: None,
     };
     let roost = Roost::open(options).await?;
     roost

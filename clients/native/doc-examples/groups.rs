@@ -2,7 +2,7 @@ use roost_sdk::{Error, GroupMember, GroupPatch, GroupRole, Roost};
 
 /// Creates a group, and returns its id and an invite code.
 pub(crate) async fn create(roost: &Roost, name: &str) -> Result<(String, String), Error> {
-    let group = roost.create_group(name.into(), Vec::new()).await?;
+    let group = roost.create_group(name.into(), Vec::new(), None).await?;
     let code = roost.create_group_invite(group.id.clone()).await?;
     Ok((group.id, code))
 }

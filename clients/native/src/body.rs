@@ -26,6 +26,7 @@ pub(crate) fn decode(body: Body) -> Option<(Content, String)> {
         ),
         Body::Data => return None,
         Body::Redacted => (Content::Redacted, String::new()),
+        Body::Encrypted => (Content::Undecryptable, String::new()),
         Body::Unsupported => (Content::Unsupported, String::new()),
     })
 }
@@ -81,6 +82,7 @@ pub(crate) fn encode_file(file: &FileMetadata, caption: &str) -> v1::File {
         height: file.height,
         duration_ms: file.duration_ms,
         waveform: file.waveform.into(),
+        key: file.key.into(),
     }
 }
 
@@ -98,6 +100,7 @@ fn decode_file(file: v1::File) -> (Content, String) {
         height: file.height,
         duration_ms: file.duration_ms,
         waveform: file.waveform.into(),
+        key: file.key.into(),
     };
     (Content::File { metadata }, file.caption)
 }

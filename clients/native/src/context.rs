@@ -42,6 +42,8 @@ pub(crate) struct Context {
     pub(crate) rpc: RpcClient,
     pub(crate) dialer: Dialer,
     pub(crate) is_background: bool,
+    /// See [`Options::encryption`].
+    pub(crate) encryption: Option<bool>,
     pub(crate) control: watch::Sender<Control>,
     /// Ends the calls to `sync`.
     pub(crate) pause_requested: Notify,
@@ -98,6 +100,7 @@ impl Context {
             ca_file,
             proxy,
             is_background,
+            encryption,
         } = options;
         let key = storage_key
             .try_into()
@@ -131,6 +134,7 @@ impl Context {
                 .proxy(proxy),
             dialer,
             is_background,
+            encryption,
             control: watch::Sender::new(Control {
                 is_paused: is_background,
                 sync_count: 0,

@@ -36,6 +36,7 @@
 //! | Files | [`Roost::send_file`] |
 //! | Contacts and presence | [`Roost::find_contacts`] |
 //! | Groups | [`Roost::create_group`] |
+//! | Encryption | [`Roost::get_encryption`] |
 //! | History | [`Roost::request_history`] |
 //! | Notifications | [`Roost::sync_notifications`] |
 

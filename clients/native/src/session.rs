@@ -6,7 +6,7 @@
 //!
 //! The outbox is the only send queue. This module tracks just what is in flight.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use roost_api::v1::client_frame::Frame as Request;
@@ -15,6 +15,7 @@ use roost_api::v1::{self, Code, SendResponse, Welcome};
 use roost_client::wire::{Backoff, Failure, failure_from_goodbye};
 
 use crate::store::Transaction;
+use crate::store::encryption::Prepared;
 use crate::store::unread::{ReadMark, chat_of_mark};
 use crate::{Cursor, Result, SYSTEM_CHAT, clamp, history};
 
@@ -37,6 +38,8 @@ pub(crate) struct Session {
     /// The read marks in flight, by chat.
     read_marks: HashMap<String, ReadMark>,
     read_marks_resume_at_ms: i64,
+    /// Whether a message waits for the keys of its chat.
+    awaits_keys: bool,
 }
 
 /// The actions that follow from a step.
@@ -45,6 +48,10 @@ pub(crate) struct Output {
     pub(crate) requests: Vec<Request>,
     /// Delay after which the next step is due, even if nothing happens.
     pub(crate) wake_after: Option<Duration>,
+    /// The chats whose keys to fetch.
+    pub(crate) wanted_keys: BTreeSet<String>,
+    /// A device record to publish, or nothing.
+    pub(crate) record: Vec<u8>,
     /// Set if the session is over.
     pub(crate) end: Option<Failure>,
 }
@@ -79,6 +86,7 @@ pub(crate) fn hello(tx: &Transaction<'_>, client: Option<v1::Epoch>) -> Result<v
             window_bytes: WINDOW_BYTES,
             client,
             on_first_frame: true,
+            unreadable: tx.unreadable()?,
             received_seqs: seqs.into_iter().flatten().map(|seq| seq as u64).collect(),
         }),
         // The `Watching` frame then confirms that the session has reached the queue.
@@ -99,6 +107,7 @@ impl Session {
             acknowledged: committed,
             read_marks: HashMap::new(),
             read_marks_resume_at_ms: 0,
+            awaits_keys: false,
         })
     }
 
@@ -112,16 +121,25 @@ impl Session {
             }
         }
         self.send_read_marks(tx, &mut output.requests)?;
+        let mut rotation_at_ms = 0;
+        if tx.me.is_encrypted {
+            let stored_seq = tx.device()?.cursor.unwrap_or_default().seq as u64;
+            let maintenance = tx.keyring(|keyring| keyring.maintain(stored_seq))?;
+            output.record = maintenance.record;
+            rotation_at_ms = tx.now_ms + clamp(maintenance.delay_ms);
+        }
+        self.awaits_keys = false;
         let mut chat = String::new();
         while let Some(next) = tx.next_outbox_chat(&chat)? {
             chat = next;
             self.send_messages(tx, &chat, &mut output.requests)?;
         }
+        output.wanted_keys = tx.wanted_keys.take();
         let times = self
             .queues
             .values()
             .map(|queue| queue.resume_at_ms)
-            .chain([self.read_marks_resume_at_ms]);
+            .chain([self.read_marks_resume_at_ms, rotation_at_ms]);
         let next_ms = times.filter(|time_ms| *time_ms > tx.now_ms).min();
         output.wake_after =
             next_ms.map(|time_ms| Duration::from_millis(time_ms.abs_diff(tx.now_ms)));
@@ -131,6 +149,7 @@ impl Session {
     /// Whether the server has responded to every request.
     pub(crate) fn is_settled(&self) -> bool {
         self.in_flight_count == 0
+            && !self.awaits_keys
             && self.read_marks.is_empty()
             && self.acknowledged <= self.committed
     }
@@ -160,6 +179,7 @@ impl Session {
                     self.acknowledged = cursor.into();
                     requests.push(Request::Ack(v1::Ack {
                         cursor: Some(cursor),
+                        unreadable: tx.unreadable()?,
                     }));
                 }
             }
@@ -175,7 +195,10 @@ impl Session {
             Frame::Ack(v1::AckResponse {
                 cursor: Some(cursor),
                 error: None,
-            }) => self.committed = cursor.into(),
+            }) => {
+                self.committed = cursor.into();
+                tx.confirm_unreadable(self.committed)?;
+            }
             // The next hello carries the cursor again.
             Frame::Ack(_) => return Ok(Some(Failure::Lost("an acknowledgment failed".to_owned()))),
             Frame::Read(response) => {
@@ -213,6 +236,14 @@ impl Session {
                 return Ok(Some(Failure::Lost(error.message.clone())));
             }
             Some(_) if queue.is_draining => {}
+            // The first such rejection is routine, and needs no delay.
+            Some(error) if error.code() == Code::StaleKeys => {
+                tx.keyring(|keyring| keyring.invalidate_keys(&response.to))?;
+                let is_first = queue.backoff.failures() == 0;
+                let delay_ms = queue.backoff.next_delay().as_millis() as i64;
+                queue.resume_at_ms = tx.now_ms + if is_first { 0 } else { delay_ms };
+                queue.is_draining = true;
+            }
             Some(error) => {
                 let delay_ms = (queue.backoff.next_delay().as_millis() as i64)
                     .max(clamp(error.retry_after_ms));
@@ -243,9 +274,13 @@ impl Session {
             .queues
             .entry(chat.to_owned())
             .or_insert_with(SendQueue::new);
+        let own_limit = match tx.can_encrypt(chat) {
+            true => roost_encryption::IN_FLIGHT_MAX,
+            false => IN_FLIGHT_MAX,
+        };
         let window = match self.welcome.conversation_in_flight_max {
-            0 => IN_FLIGHT_MAX,
-            limit => limit.min(IN_FLIGHT_MAX),
+            0 => own_limit,
+            limit => limit.min(own_limit),
         };
         let free = (window - queue.in_flight.len() as u32)
             .min(self.welcome.in_flight_max - self.in_flight_count);
@@ -255,13 +290,16 @@ impl Session {
         let rows = tx.sendable_rows(chat, window, |key| {
             queue.in_flight.values().any(|sent| *sent == key)
         })?;
+        let mut is_paused = false;
         for mut row in rows.into_iter().take(free as usize) {
-            if row
-                .sent_at_ms
-                .is_none_or(|sent_at_ms| sent_at_ms > tx.now_ms + CLOCK_AHEAD_MAX_MS)
-            {
+            // The user can delete a message without accepting a new device.
+            if is_paused && tx.needs_sealing(&row) {
+                continue;
+            }
+            let is_first = row.sent_at_ms.is_none();
+            let needs_time = (row.sent_at_ms).is_none_or(|it| it > tx.now_ms + CLOCK_AHEAD_MAX_MS);
+            if needs_time {
                 row.sent_at_ms = Some(tx.now_ms);
-                tx.put_outbox_row(&row)?;
             }
             let mut send = tx.to_send(row.clone())?;
             // The server closes the session on a frame that is far too large.
@@ -269,6 +307,17 @@ impl Session {
                 tx.reject(row, Code::TooLarge)?;
                 // That may have changed the later rows. The write triggers another step.
                 break;
+            }
+            let prepared = tx.prepare_send(&mut row, &mut send, is_first)?;
+            self.awaits_keys |= prepared == Prepared::NeedsKeys;
+            is_paused |= prepared == Prepared::Paused;
+            match prepared {
+                Prepared::Ready => {}
+                Prepared::Paused => continue,
+                Prepared::NeedsKeys | Prepared::Rejected => break,
+            }
+            if needs_time {
+                tx.put_outbox_row(&row)?;
             }
             if send.status_of.is_none() {
                 queue.position += 1;

@@ -42,6 +42,7 @@ impl Roost {
             user: response.user,
             secret: secret.into(),
             development_pin: Some(response.development_pin).filter(|pin| !pin.is_empty()),
+            keeps_history: response.keeps_history,
         })
     }
 
@@ -64,7 +65,10 @@ impl Roost {
         lock_code: Option<String>,
     ) -> Result<Account> {
         let device_name = to_device_name(&device_name);
-        let key = self.begin_sign_in(request.user.clone()).await?;
+        let is_encrypted = (self.context.encryption).unwrap_or(!request.keeps_history);
+        let (key, record) = self
+            .begin_sign_in(request.user.clone(), is_encrypted)
+            .await?;
         let request = wire::VerifyPinRequest {
             user: request.user,
             secret: request.secret.into(),
@@ -73,19 +77,17 @@ impl Roost {
             key: key.clone(),
             lock: lock_code.unwrap_or_default(),
             server_key: Bytes::new(),
+            record,
         };
-        self.spawn(async |context| {
+        self.spawn(async move |context| {
             let wire::Registration { user, device, .. } = call!(context.rpc, verify_pin, request)?;
-            complete_sign_in(
-                &context,
-                Credentials {
-                    user,
-                    device,
-                    device_name,
-                    key,
-                },
-            )
-            .await
+            let credentials = Credentials {
+                user,
+                device,
+                device_name,
+                key,
+            };
+            complete_sign_in(&context, credentials, is_encrypted).await
         })
         .await
     }
@@ -104,27 +106,30 @@ impl Roost {
     ) -> Result<Account> {
         let device_name = to_device_name(&device_name);
         let user = phone.replace(char::is_whitespace, "");
-        let key = self.begin_sign_in(user.clone()).await?;
+        let (key, record) = self.begin_sign_in(user.clone(), true).await?;
         let request = wire::LinkDeviceRequest {
             user,
             code,
             device_name: device_name.clone(),
             key: key.clone(),
             server_key: Bytes::new(),
+            record,
             country: country.unwrap_or_default(),
         };
         self.spawn(async |context| {
-            let wire::Registration { user, device, .. } = call!(context.rpc, link_device, request)?;
-            complete_sign_in(
-                &context,
-                Credentials {
-                    user,
-                    device,
-                    device_name,
-                    key,
-                },
-            )
-            .await
+            let wire::Registration {
+                user,
+                device,
+                is_encrypted,
+                ..
+            } = call!(context.rpc, link_device, request)?;
+            let credentials = Credentials {
+                user,
+                device,
+                device_name,
+                key,
+            };
+            complete_sign_in(&context, credentials, is_encrypted).await
         })
         .await
     }
@@ -134,7 +139,8 @@ impl Roost {
     /// device's name unique.
     ///
     /// # Errors
-    /// `Server` if the token is rejected; `Invalid` if it is malformed or is another user's.
+    /// `Server` if the token is rejected, or with `FORBIDDEN` if the account is encrypted and the
+    /// option `encryption` is not set; `Invalid` if it is malformed or is another user's.
     pub async fn sign_in_with_token(&self, token: String, device_name: String) -> Result<Account> {
         let user = token_user(&token)
             .ok_or_else(|| Error::invalid("the token has no valid `sub` claim"))?;
@@ -145,7 +151,8 @@ impl Roost {
         {
             return Ok(account);
         }
-        let key = self.begin_sign_in(user).await?;
+        let is_wanted = self.context.encryption == Some(true);
+        let (key, record) = self.begin_sign_in(user, is_wanted).await?;
         // A retry must use the same name.
         let device_name = format!(
             "{}-{:.6}",
@@ -156,20 +163,22 @@ impl Roost {
             token,
             device_name: device_name.clone(),
             key: key.clone(),
+            record,
         };
         self.spawn(async |context| {
-            let wire::TokenLoginResponse { user, device, .. } =
-                call!(context.rpc, token_login, request)?;
-            complete_sign_in(
-                &context,
-                Credentials {
-                    user,
-                    device,
-                    device_name,
-                    key,
-                },
-            )
-            .await
+            let wire::TokenLoginResponse {
+                user,
+                device,
+                is_encrypted,
+                ..
+            } = call!(context.rpc, token_login, request)?;
+            let credentials = Credentials {
+                user,
+                device,
+                device_name,
+                key,
+            };
+            complete_sign_in(&context, credentials, is_encrypted).await
         })
         .await
     }
@@ -182,7 +191,7 @@ impl Roost {
     pub async fn sign_in_with_credentials(&self, json: String) -> Result<Account> {
         let credentials = serde_json::from_str(&json)
             .map_err(|_| Error::invalid("the credentials are malformed"))?;
-        complete_sign_in(&self.context, credentials).await
+        complete_sign_in(&self.context, credentials, false).await
     }
 
     /// Removes this device from its account and deletes all local data.
@@ -346,21 +355,29 @@ impl Roost {
         app_ids::address(&id)
     }
 
-    /// Returns the new device's key, which is stored before it is sent.
-    async fn begin_sign_in(&self, user: String) -> Result<Bytes> {
-        Ok(self
-            .read(move |tx| tx.begin_sign_in(&user))
-            .await?
-            .0
-            .to_vec()
-            .into())
+    /// Returns the new device's key and its record, if it needs one. Both are stored before they are
+    /// sent.
+    async fn begin_sign_in(&self, user: String, needs_record: bool) -> Result<(Bytes, Bytes)> {
+        self.read(move |tx| {
+            let key = tx.begin_sign_in(&user)?.0.to_vec();
+            let record = match needs_record || tx.me.is_encrypted {
+                true => tx.keyring(|keyring| keyring.record())?,
+                false => Vec::new(),
+            };
+            Ok((key.into(), record.into()))
+        })
+        .await
     }
 }
 
-async fn complete_sign_in(context: &Context, credentials: Credentials) -> Result<Account> {
+async fn complete_sign_in(
+    context: &Context,
+    credentials: Credentials,
+    is_encrypted: bool,
+) -> Result<Account> {
     context
         .database
-        .transact(|tx| tx.complete_sign_in(credentials))
+        .transact(move |tx| tx.complete_sign_in(credentials, is_encrypted))
         .await
 }
 

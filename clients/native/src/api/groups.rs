@@ -17,24 +17,46 @@ impl Roost {
     /// Creates a group that the user owns. After an error, repeating the call with the same
     /// arguments does not create a second group, even after a restart.
     ///
+    /// `is_encrypted` defaults to that of the account, and can never change. An encrypted group has
+    /// at most 256 members, and users whose `get_encryption` is `Off` do not join it.
+    ///
     /// # Errors
-    /// `Server` with `INVALID` if the name is empty or too long, or a member's id is malformed.
+    /// `Server` with `INVALID` if the name is empty or too long, or a member's id is malformed, or
+    /// with `FORBIDDEN` if only the group is encrypted.
     ///
     /// # Examples
     /// ```
     #[doc = include_str!("../../doc-examples/groups.rs")]
     /// ```
-    pub async fn create_group(&self, name: String, members: Vec<String>) -> Result<Group> {
+    pub async fn create_group(
+        &self,
+        name: String,
+        members: Vec<String>,
+        is_encrypted: Option<bool>,
+    ) -> Result<Group> {
         let mut request = wire::CreateGroupRequest {
             group: String::new(),
             name,
             members,
         };
-        self.with_login(async |login| {
+        self.with_login(async move |login| {
             let login = &login;
+            request.group += match is_encrypted.unwrap_or(login.me.is_encrypted) {
+                true => roost_encryption::GROUP_PREFIX,
+                false => "group.",
+            };
             call_once(login, &request.encode_to_vec(), |id| async move {
-                request.group = format!("group.{id}");
-                let id = request.group.clone();
+                request.group += &id;
+                let (id, members) = (request.group.clone(), request.members.clone());
+                // Any member that the server adds to these is announced.
+                if login.me.is_encrypted && id.starts_with(roost_encryption::GROUP_PREFIX) {
+                    let id = id.clone();
+                    (login.database)
+                        .transact(move |tx| {
+                            tx.keyring(|keyring| keyring.apply_members(&id, &members))
+                        })
+                        .await?;
+                }
                 join(login, id, async { call!(login.rpc, create_group, request) }).await
             })
             .await
@@ -151,8 +173,13 @@ async fn join(
     id: String,
     call: impl Future<Output = Result<wire::Group>>,
 ) -> Result<Group> {
+    let address = id.clone();
     let version = database.transact(move |tx| tx.group_version(&id)).await?;
-    let group = call.await?;
+    // The address says whether the group is encrypted, so the server must not choose it.
+    let group = wire::Group {
+        group: address,
+        ..call.await?
+    };
     let store = database.transact(move |tx| {
         tx.store_membership(&group)?;
         tx.store_group(group.clone(), version)?;

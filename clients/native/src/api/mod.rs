@@ -3,6 +3,7 @@
 mod account;
 mod chats;
 mod contacts;
+mod encryption;
 mod groups;
 mod history;
 
@@ -338,7 +339,7 @@ pub(crate) async fn catch_up(context: &Context, login: &Login, goal: Goal) -> Re
         if is_caught_up {
             let work = |tx: &Transaction<'_>| {
                 let is_flushed = tx.unsynced_states()?.is_empty()
-                    && tx.pending_count()? == 0
+                    && !tx.is_sending()?
                     && !tx.is_fetching_groups()?;
                 Ok((is_flushed, tx.downloads()?, tx.device()?.cursor))
             };

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::store::chats::ChatRow;
 use crate::store::{Transaction, order};
 use crate::text::is_group;
-use crate::{Content, DeliveryStatus, Message, Result, SYSTEM_CHAT, body};
+use crate::{Content, DeliveryStatus, Encryption, Message, Result, SYSTEM_CHAT, body};
 
 /// Approximate size of a part.
 const PART_BYTES: i64 = 4 << 20;
@@ -118,6 +118,7 @@ fn archived_chat(
         } else {
             String::new()
         },
+        is_encrypted: !matches!(tx.encryption(&chat), Encryption::Unknown | Encryption::Off),
         id: chat.id,
         messages,
         timestamp_ms: chat.timestamp_ms as u64,
@@ -166,6 +167,8 @@ fn archived_message(message: Message) -> Option<wire::Message> {
         })),
         Content::Redacted
         | Content::Unsupported
+        | Content::Undecryptable
+        | Content::KeysChanged { .. }
         | Content::Gap { .. }
         | Content::AccountChanged { .. } => None,
     };
@@ -193,10 +196,13 @@ fn archived_message(message: Message) -> Option<wire::Message> {
         is_status_unknown: message.is_status_unknown,
         not_delivered_to: message.not_delivered_to,
         is_edited: message.is_edited,
+        is_encrypted: message.is_encrypted,
         reply: message.reply.map(|quote| Reference {
             relation: Relation::Reply.into(),
+            // An archive lacks the id with which an encrypted reply checks its target.
+            message_ref: (quote.message_ref.map(Into::into))
+                .filter(|_| quote.id.is_none() || quote.local_id.is_some()),
             author: quote.author,
-            message_ref: quote.message_ref.map(Into::into),
         }),
         reactions: message.reactions,
         sent_at_ms: message.sent_at_ms.unwrap_or(0) as u64,

@@ -9,11 +9,12 @@ use serde::{Deserialize, Serialize};
 use crate::store::Transaction;
 use crate::store::chats::ChatRow;
 use crate::store::receipts::next_status;
-use crate::store::revisions::Revision;
+use crate::store::revisions::{Revision, target_of};
 use crate::store::unread::ReadPosition;
 use crate::text::{is_address, is_group};
 use crate::{
-    ArchiveProblem, Content, DeliveryStatus, Message, Quote, Result, Version, body, clamp,
+    ArchiveProblem, Content, DeliveryStatus, Encryption, Message, Quote, Result, Version, body,
+    clamp,
 };
 
 /// The progress of an import.
@@ -86,6 +87,10 @@ impl Importer {
             tx.update_device(|device| device.contacts_fetch = Some(rand::random()))?;
         }
         chat.has_left.get_or_insert(archived.has_left);
+        if archived.is_encrypted && matches!(chat.encryption, Encryption::Unknown | Encryption::Off)
+        {
+            chat.encryption = Encryption::On;
+        }
         chat.has_sent_message |= archived.has_sent_message;
         if !archived.added_by.is_empty() {
             chat.added_by
@@ -119,8 +124,11 @@ impl Importer {
             return Ok(());
         }
         match find_stored(tx, &message)? {
-            Some(stored) => {
+            Some(mut stored) => {
                 message.local_id = stored.local_id;
+                if tx.fill_placeholder(&mut stored, &message) {
+                    tx.put_message(&stored)?;
+                }
                 update(tx, &stored, &message, status)?;
             }
             None => self.insert(tx, chat, &mut message)?,
@@ -204,6 +212,7 @@ fn update(
             by,
             text,
             version,
+            target: (archived.is_encrypted).then(|| target_of(&archived.author, &archived.id)),
         };
         tx.apply_revision(tx.reload(stored)?, &revision)
     };
@@ -266,6 +275,7 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
                 String::new(),
             )
         }
+        None if archived.is_encrypted => (Content::Undecryptable, String::new()),
         None => (Content::Unsupported, String::new()),
     };
     let is_own = archived.author == tx.me.user && archived.message_ref.is_some();
@@ -288,6 +298,7 @@ fn stored_message(tx: &Transaction<'_>, chat: &str, mut archived: wire::Message)
         not_delivered_to: archived.not_delivered_to,
         is_edited: archived.is_edited,
         is_imported: true,
+        is_encrypted: archived.is_encrypted,
         reply: archived.reply.map(|reply| Quote {
             author: reply.author,
             message_ref: reply.message_ref.map(Into::into),

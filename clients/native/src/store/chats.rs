@@ -8,7 +8,7 @@ use super::order::NUMBER_MAX;
 use super::unread::ReadPosition;
 use super::{Transaction, chat_state};
 use crate::text::{is_address, is_group, needs_consent, preview};
-use crate::{Chat, ChatPatch, Cursor, Error, Message, Result, SYSTEM_CHAT};
+use crate::{Chat, ChatPatch, Cursor, Encryption, Error, Message, Result, SYSTEM_CHAT};
 
 /// Maximum length of `Send.excluded`.
 const REMOVALS_MAX: usize = 1_024;
@@ -56,6 +56,8 @@ pub(crate) struct ChatRow {
     pub(crate) incarnation: Option<i64>,
     /// Sends up to this local id were written for an earlier incarnation.
     pub(crate) recreated_at: i64,
+    /// The status that the keyring has last reported.
+    pub(crate) encryption: Encryption,
 }
 
 /// The removal of a group member. See "After a restore" in `docs/reference/protocol.md`.
@@ -274,6 +276,7 @@ impl Transaction<'_> {
             unread: self.unread_count(&row.id)?,
             only_admins_post: self.only_admins_post(&row.id)?,
             excluded_members: row.excluded_members(),
+            encryption: self.encryption(&row),
             last_message: self
                 .with_quotes(Vec::from_iter(self.last_message(&row.id)?))?
                 .pop()
@@ -299,8 +302,11 @@ impl Transaction<'_> {
         Ok(chat.state.is_deleted() && self.is_chat_empty(&chat.id)?)
     }
 
+    /// Announcements of keys do not count, because they outlast a deletion on another device.
     pub(super) fn is_chat_empty(&self, id: &str) -> Result<bool> {
-        Ok(!self.exists("SELECT 1 FROM messages WHERE chat = ?", [id])?)
+        const SQL: &str = "SELECT 1 FROM messages WHERE chat = ?
+            AND (? OR NOT json_valid(data) OR data ->> '$.content.type' IS NOT 'KeysChanged')";
+        Ok(!self.exists(SQL, (id, id == crate::SYSTEM_CHAT))?)
     }
 
     fn is_listed(&self, chat: &ChatRow) -> Result<bool> {

@@ -21,6 +21,7 @@ const SIGN_OUTS_MAX: usize = 8;
 pub(crate) struct Identity {
     pub(crate) user: String,
     pub(crate) device: u32,
+    pub(crate) is_encrypted: bool,
     sign_in_id: u64,
 }
 
@@ -49,6 +50,8 @@ pub(crate) struct DeviceState {
     pub(super) owner_since_ms: i64,
     /// Whether the app has turned automatic downloads off.
     pub(crate) downloads_only_on_request: bool,
+    /// The first seq and the last position of each range for `Ack.unreadable`.
+    pub(super) unreadable: Vec<(i64, Cursor)>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -108,6 +111,7 @@ impl DeviceState {
         Identity {
             user: self.account.user.clone(),
             device: self.account.device,
+            is_encrypted: self.account.is_encrypted,
             sign_in_id: self.sign_in_id,
         }
     }
@@ -185,8 +189,13 @@ impl Transaction<'_> {
         self.update_secrets(|secrets| *secrets.pending_key.get_or_insert(Key(rand::random())))
     }
 
-    /// Stores new credentials. If they replace those of a removed device, the chats are kept.
-    pub(crate) fn complete_sign_in(&self, credentials: Credentials) -> Result<Account> {
+    /// Stores new credentials. If they replace those of a removed device, the chats and the keys
+    /// are kept, and an encrypted store stays so whatever the server says.
+    pub(crate) fn complete_sign_in(
+        &self,
+        credentials: Credentials,
+        is_encrypted: bool,
+    ) -> Result<Account> {
         if self.secrets()?.credentials.as_ref() == Some(&credentials) {
             return Ok(self.device()?.account);
         }
@@ -210,11 +219,13 @@ impl Transaction<'_> {
                     user,
                     device,
                     device_name,
+                    is_encrypted: is_encrypted || state.account.is_encrypted,
                     ..Account::default()
                 },
                 sign_in_id: rand::random(),
                 previous_cursor: state.cursor.or(state.previous_cursor),
                 restores: std::mem::take(&mut state.restores),
+                unreadable: std::mem::take(&mut state.unreadable),
                 contacts_fetch: Some(0),
                 downloads_only_on_request: state.downloads_only_on_request,
                 ..DeviceState::default()

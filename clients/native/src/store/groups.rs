@@ -75,7 +75,8 @@ impl Transaction<'_> {
         if is_current || row.members.is_none() {
             row.members = Some(group.members);
         }
-        self.put_group(id, &row).map(|()| is_current)
+        self.put_group(id, &row)?;
+        self.apply_members(id).map(|()| is_current)
     }
 
     /// Replaces the memberships with the server's, and fetches the groups again.

@@ -5,10 +5,14 @@ use roost_api::v1::{Entries, Envelope, Kind, Status};
 
 use super::Transaction;
 use super::device::JUMP_SEQS_MIN;
-use super::revisions::{MODERATOR, Revision};
+use super::revisions::{MODERATOR, Revision, target_of};
 use super::unread::ReadPosition;
 use crate::text::{is_group, needs_consent};
 use crate::{Cursor, DeliveryStatus, Message, MessageKey, Quote, Result, Version, body, clamp};
+
+/// The time of a dedup row that is never pruned. An encrypted message has one, because the server
+/// can make its sender resend it at any time, and with another time.
+const ANY_TIME: i64 = i64::MAX;
 
 impl Transaction<'_> {
     /// Stores a frame's entries together with the new cursor. Returns the entries that are new to
@@ -74,6 +78,21 @@ impl Transaction<'_> {
         let (Some(chat), Some(message_ref)) = (chat, envelope.message_ref.map(Cursor::from)) else {
             return Ok(());
         };
+        let (mut plaintext, mut target_id) = (None, None);
+        if envelope.kind() == Kind::Encrypted && !envelope.is_redacted {
+            message.is_encrypted = true;
+            (plaintext, target_id) = self.decrypt(chat, envelope)?.unzip();
+            match plaintext {
+                Some(_) => {}
+                // It was encrypted for the devices that the user had at the time.
+                None if is_history => return Ok(()),
+                None => {
+                    self.record_unreadable(position)?;
+                    plaintext = self.unreadable_edit(chat, envelope)?;
+                }
+            }
+        }
+        let envelope = plaintext.as_ref().unwrap_or(envelope);
         let content = Content::of(envelope);
         let Content::Post { body, reply_to } = content else {
             let Some((relation, target)) = content.relation() else {
@@ -87,6 +106,7 @@ impl Transaction<'_> {
                     &envelope.from
                 },
                 text: content.text(),
+                target: target_id.map(|id| target_of(&target.author, &id)),
                 version: Some(Version {
                     seq: message_ref.seq,
                     sent_at_ms: clamp(envelope.sent_at_ms),
@@ -103,15 +123,20 @@ impl Transaction<'_> {
             message_ref,
         }) = reply_to
         {
-            let message_ref = message_ref.into();
-            // Prefer the stored author, because the sender can name anyone.
-            let quoted = self.find_referenced(chat, &author, message_ref)?;
-            message.reply = Some(Quote {
-                local_id: quoted.as_ref().map(|quoted| quoted.local_id),
-                author: quoted.map_or(author, |quoted| quoted.author),
-                message_ref: Some(message_ref),
+            let mut quote = Quote {
+                author,
+                message_ref: Some(message_ref.into()),
+                id: target_id,
                 ..Quote::default()
-            });
+            };
+            let quoted = self.find_referenced(chat, &quote.author, message_ref.into())?;
+            // Prefer the stored author, because the sender can name anyone.
+            if let Some(quoted) =
+                quoted.filter(|quoted| quote.matches(quoted, message.is_encrypted))
+            {
+                (quote.local_id, quote.author) = (Some(quoted.local_id), quoted.author);
+            }
+            message.reply = Some(quote);
         }
         (message.chat, message.author) = (chat.clone(), envelope.from.clone());
         self.observe_group(envelope)?;
@@ -143,25 +168,27 @@ impl Transaction<'_> {
 
     fn store_once(&self, envelope: &Envelope, message: Message) -> Result<()> {
         const FIND: &str = "SELECT local_id FROM dedup
-            WHERE sent_at_ms = ? AND chat = ? AND author = ? AND device IN (0, ?) AND id = ?";
+            WHERE sent_at_ms IN (?, ?) AND chat = ? AND author = ? AND device IN (0, ?) AND id = ?";
+        const INSERT: &str = "INSERT INTO dedup VALUES (?, ?, ?, ?, ?, ?)";
         let Envelope {
             from, device, id, ..
         } = envelope;
         let sent_at_ms = clamp(envelope.sent_at_ms);
         let chat = message.chat.clone();
-        if let Some(local_id) = self.value(FIND, (sent_at_ms, &chat, from, device, id))? {
+        if let Some(local_id) = self.value(FIND, (sent_at_ms, ANY_TIME, &chat, from, device, id))? {
             return self.handle_resent(local_id, &message);
         }
+        let is_authentic = message.is_authentic();
         // An archive can overtake a message, and the server's history includes what was sent from
         // this store before it signed in again.
         let local_id = match self.find_copy(&message)? {
             Some(stored) if stored.is_imported || message.is_own => stored.local_id,
             Some(_) | None => self.store_new(message)?,
         };
-        self.execute(
-            "INSERT INTO dedup VALUES (?, ?, ?, ?, ?, ?)",
-            (sent_at_ms, chat, from, device, id, local_id),
-        )
+        if is_authentic && sent_at_ms != ANY_TIME {
+            self.execute(INSERT, (ANY_TIME, &chat, from, device, id, local_id))?;
+        }
+        self.execute(INSERT, (sent_at_ms, chat, from, device, id, local_id))
     }
 
     fn store_new(&self, mut message: Message) -> Result<i64> {
@@ -232,16 +259,26 @@ impl Transaction<'_> {
         let Some(mut message) = self.message(&chat.id, local_id)? else {
             return Ok(());
         };
-        let old_ref = std::mem::replace(&mut message.message_ref, resent.message_ref);
         message.queue_position = resent.queue_position;
-        message.sort_key.clone_from(&resent.sort_key);
+        // The server cannot move a message with a copy that it has made up. A deletion may still
+        // refer to that copy's ref.
+        let is_genuine = resent.is_authentic() || !message.is_authentic();
+        let old_ref = std::mem::replace(&mut message.message_ref, resent.message_ref);
+        if is_genuine {
+            message.sort_key.clone_from(&resent.sort_key);
+        }
         if message.is_own && old_ref != message.message_ref {
             message
                 .status
                 .take_if(|status| *status == DeliveryStatus::Expired);
             self.resolve_status(&mut message, Status::Accepted)?;
         }
-        self.apply_reupload(&chat, &mut message, resent)?;
+        if self.fill_placeholder(&mut message, resent) {
+            self.maybe_download(&chat, &message)?;
+        }
+        if is_genuine {
+            self.apply_reupload(&chat, &mut message, resent)?;
+        }
         self.put_message(&message)?;
         self.index_message(&message, false)
     }

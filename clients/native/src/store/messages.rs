@@ -149,13 +149,15 @@ impl Transaction<'_> {
             chat,
             sort_key,
             reply,
+            is_encrypted,
             ..
         } in &mut messages
         {
             let Some(quote) = reply else { continue };
             let quoted = match (quote.local_id, quote.message_ref) {
                 (Some(key), _) => self.message(chat, key)?,
-                (None, Some(position)) => self.find_referenced(chat, &quote.author, position)?,
+                (None, Some(position)) => (self.find_referenced(chat, &quote.author, position)?)
+                    .filter(|quoted| quote.matches(quoted, *is_encrypted)),
                 (None, None) => None,
             };
             quote.is_deleted = quote.local_id.is_some() && quoted.is_none();

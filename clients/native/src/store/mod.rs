@@ -5,6 +5,7 @@
 mod chat_state;
 pub(crate) mod chats;
 pub(crate) mod device;
+pub(crate) mod encryption;
 mod failures;
 pub(crate) mod fetches;
 pub(crate) mod files;
@@ -42,7 +43,7 @@ use fetches::Fetch;
 /// it has taken. Never edit a released step. A new field in a JSON row needs only `serde(default)`.
 pub(crate) const MIGRATIONS: [&str; 1] = [include_str!("migrations/1.sql")];
 /// More than the number of distinct statements.
-const CACHED_STATEMENTS_MAX: usize = 192;
+const CACHED_STATEMENTS_MAX: usize = 224;
 
 /// Unlike WAL mode, a rollback journal holds no file lock between transactions. iOS terminates an
 /// app that is suspended with a lock in a shared container.
@@ -68,6 +69,8 @@ pub(crate) struct Transaction<'a> {
     pub(crate) changes: RefCell<Changes>,
     /// The new incoming messages.
     received: RefCell<Vec<MessageKey>>,
+    /// The chats whose keys the session must fetch.
+    pub(crate) wanted_keys: RefCell<BTreeSet<String>>,
 }
 
 /// The effects of a transaction. The functions that write rows record them.
@@ -145,6 +148,7 @@ impl Store {
             me: Identity::default(),
             changes: RefCell::default(),
             received: RefCell::default(),
+            wanted_keys: RefCell::default(),
         };
         tx.migrate(&MIGRATIONS)?;
         tx.me = tx.device()?.identity();

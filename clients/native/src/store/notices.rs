@@ -5,6 +5,7 @@ use roost_api::v1::notice::Notice;
 use roost_api::v1::{self, Envelope, GroupNotice, UndeliveredNotice};
 
 use super::Transaction;
+use super::encryption::user_keys;
 use super::unread::ReadPosition;
 use crate::{AccountChange, Content, Cursor, Message, Result, SYSTEM_CHAT, clamp};
 
@@ -31,7 +32,11 @@ impl Transaction<'_> {
             Notice::ChatsChanged(states) => return self.apply_states(&states.chats),
             // The device has fetched the account's current state when it signed in.
             _ if entry.is_imported => return Ok(()),
-            Notice::ServiceEvent(_) => return Ok(()),
+            Notice::KeysChanged(keys) if self.me.is_encrypted => {
+                let seq = entry.queue_position.unwrap_or_default().seq as u64;
+                return self.keyring(|keyring| keyring.apply_own_keys(&user_keys(keys), seq));
+            }
+            Notice::ServiceEvent(_) | Notice::KeysChanged(_) => return Ok(()),
             Notice::ContactChanged(notice) => {
                 self.invalidate_contacts_fetch()?;
                 let is_own_change = notice.action() == v1::Subscription::Unspecified;
@@ -159,10 +164,12 @@ impl Transaction<'_> {
         }
         let stored = self.find_copy(&message)?;
         if chat.has_cleared(&message) || stored.is_some_and(|stored| stored.is_imported) {
-            return self.put_chat(&chat);
+            self.put_chat(&chat)?;
+        } else {
+            self.append(&mut chat, &mut message)?;
+            self.index_message(&message, false)?;
         }
-        self.append(&mut chat, &mut message)?;
-        self.index_message(&message, false)
+        self.apply_members(&chat.id)
     }
 
     fn handle_undelivered(&self, notice: UndeliveredNotice) -> Result<()> {

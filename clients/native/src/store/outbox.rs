@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Transaction;
-use super::revisions::{RelatesTo, Revision, is_by_former_owner};
+use super::revisions::{RelatesTo, Revision, is_by_former_owner, target_of};
 use crate::text::{is_address, is_group};
 use crate::{
     Content, Cursor, DeliveryStatus, Error, Message, Quote, Result, base64_bytes, body, clamp,
@@ -28,6 +28,8 @@ pub(crate) struct OutboxRow {
     pub(crate) last_removal: Option<Cursor>,
     /// The local id of the send whose response will supply the ref in `relates_to`.
     pub(crate) waits_for: Option<i64>,
+    /// If the last attempt was encrypted, identifies the devices that could read it.
+    pub(crate) epoch: Option<u64>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -113,6 +115,7 @@ impl Transaction<'_> {
             by: &self.me.user,
             text: &text,
             version: None,
+            target: Some(target_of(&target.author, &target.id)),
         };
         let is_inherited = relation != Relation::Reaction
             && target.is_own
@@ -245,12 +248,11 @@ impl Transaction<'_> {
             .map(|key| self.message(&old.chat, key))
             .transpose()?
             .flatten();
-        let new = self.enqueue(
-            &old.chat,
-            old.text.clone(),
-            old.content.clone(),
-            quoted.as_ref(),
-        )?;
+        let mut content = old.content.clone();
+        if let Content::File { metadata } = &mut content {
+            (metadata.id, metadata.key) = Default::default();
+        }
+        let new = self.enqueue(&old.chat, old.text.clone(), content, quoted.as_ref())?;
         self.move_file(&old, &new)?;
         self.enqueue_upload(&new)?;
         self.delete_locally(&old)
@@ -261,6 +263,14 @@ impl Transaction<'_> {
         const SQL: &str =
             "SELECT count(*) FROM outbox WHERE data -> '$.payload.StatusQuery' ISNULL";
         Ok(self.value(SQL, [])?.unwrap_or(0))
+    }
+
+    /// Whether any send is pending, other than in a chat that waits for the user's approval.
+    pub(crate) fn is_sending(&self) -> Result<bool> {
+        const SQL: &str = "SELECT 1 FROM outbox LEFT JOIN chats ON chat = chats.id
+            WHERE outbox.data -> '$.payload.StatusQuery' ISNULL
+              AND ifnull(chats.data ->> 'encryption', '') NOT IN ('NewKey', 'Downgraded')";
+        self.exists(SQL, [])
     }
 
     /// Returns the first chat after `previous` that has outbox rows.
@@ -483,6 +493,11 @@ impl Transaction<'_> {
         if !is_address(chat) {
             return Err(Error::invalid("the chat is not the id of a user or group"));
         }
+        if chat.starts_with(roost_encryption::GROUP_PREFIX) && !self.me.is_encrypted {
+            return Err(Error::invalid(
+                "only an encrypted account can write to this group",
+            ));
+        }
         Ok(())
     }
 }
@@ -503,6 +518,7 @@ impl OutboxRow {
             relates_to: Some(RelatesTo {
                 relation: relation.into(),
                 author: target.author.clone(),
+                id: target.id.clone(),
                 message_ref: Cursor::default(),
             }),
             waits_for: Some(target.local_id),
@@ -516,6 +532,7 @@ fn reference(relation: Relation, target: &Message) -> Result<RelatesTo> {
         Some(message_ref) => Ok(RelatesTo {
             relation: relation.into(),
             author: target.author.clone(),
+            id: target.id.clone(),
             message_ref,
         }),
         None if target.is_own => Err(Error::NotSentYet),

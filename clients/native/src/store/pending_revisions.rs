@@ -7,7 +7,7 @@ use roost_api::v1::{Code, Relation};
 
 use super::Transaction;
 use super::outbox::{OutboxRow, Payload};
-use super::revisions::Revision;
+use super::revisions::{Revision, target_of};
 use crate::{FailedAction, Message, Result, Version};
 
 impl Transaction<'_> {
@@ -136,8 +136,10 @@ impl OutboxRow {
         let Payload::Revision { text, .. } = &self.payload else {
             return None;
         };
+        let target = self.relates_to.as_ref()?;
         Some(Revision {
-            relation: self.relates_to.as_ref()?.relation(),
+            relation: target.relation(),
+            target: Some(target_of(&target.author, &target.id)),
             by,
             text,
             version: seq.map(|seq| Version {

@@ -57,8 +57,10 @@ impl Transaction<'_> {
             device.previous_cursor.take_if(|_| backup_ms.is_some());
             if let Some(cursor) = welcome.rewind_to {
                 device.set_cursor(cursor.into());
+                (device.unreadable).retain(|(first, _)| *first <= clamp(cursor.seq));
             }
         })?;
+        self.start_encrypted_session(welcome)?;
         let Some(backup_ms) = backup_ms else {
             return Ok(());
         };
@@ -206,6 +208,8 @@ impl Transaction<'_> {
             return Ok(None);
         };
         let target = self.find_referenced(&row.chat, &reference.author, reference.message_ref)?;
+        // The server assigns refs, and must not choose which text is resent.
+        let target = target.filter(|it| (&it.author, &it.id) == (&reference.author, &reference.id));
         let target = target.map(|target| self.confirmed(target)).transpose()?;
         Ok(Some((reference.relation(), target)))
     }

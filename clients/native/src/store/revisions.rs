@@ -16,10 +16,11 @@ const EARLY_REVISIONS_MAX: u32 = 4_096;
 pub(super) const MODERATOR: &str = "#moderator";
 
 /// A reference to an earlier message.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct RelatesTo {
     pub(crate) relation: i32,
     pub(crate) author: String,
+    pub(crate) id: String,
     pub(crate) message_ref: Cursor,
 }
 
@@ -30,6 +31,9 @@ pub(crate) struct Revision<'a> {
     pub(crate) text: &'a str,
     /// Unset until the server has accepted the revision.
     pub(crate) version: Option<Version>,
+    /// The [`target_of`] the message that the sender has meant, unless only the server vouches for
+    /// the revision.
+    pub(crate) target: Option<String>,
 }
 
 /// The scope within which a message ref is unique.
@@ -89,7 +93,7 @@ impl Transaction<'_> {
         // Incarnation 0 cannot be resolved while the chat is empty.
         const TAKE: &str = "DELETE FROM early_revisions
             WHERE chat = ? AND side = ? AND incarnation IN (0, ?) AND seq = ?
-            RETURNING author, relation, text, awaits_response, version";
+            RETURNING author, relation, text, awaits_response, version, target";
         let Some(key @ (chat, side, incarnation, seq)) = ref_key(message) else {
             return Ok(());
         };
@@ -100,8 +104,8 @@ impl Transaction<'_> {
             "REPLACE INTO message_refs VALUES (?, ?, ?, ?, ?)"
         };
         self.execute(sql, (chat, side, incarnation, seq, message.local_id))?;
-        for (by, relation, text, awaits_response, version) in
-            self.rows::<(String, i32, String, bool, String)>(TAKE, key)?
+        for (by, relation, text, awaits_response, version, target) in
+            self.rows::<(String, i32, String, bool, String, Option<String>)>(TAKE, key)?
         {
             // Otherwise, a sender could delete a message before it is written.
             if is_archived || awaits_response && message.is_own {
@@ -113,6 +117,7 @@ impl Transaction<'_> {
                         by: &by,
                         text: &text,
                         version: serde_json::from_str(&version)?,
+                        target,
                     },
                 )?;
             }
@@ -134,6 +139,7 @@ impl Transaction<'_> {
                     by: &message.author,
                     text: "",
                     version: None,
+                    target: None,
                 },
                 false,
             )?;
@@ -183,7 +189,7 @@ impl Transaction<'_> {
     ) -> Result<()> {
         const ERASE: &str = "DELETE FROM early_revisions
             WHERE chat = ? AND side = ? AND incarnation = ? AND seq = ? AND author = ?";
-        const INSERT: &str = "REPLACE INTO early_revisions VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
+        const INSERT: &str = "REPLACE INTO early_revisions VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
         const PRUNE: &str = "DELETE FROM early_revisions WHERE rowid IN (
             SELECT min(rowid) FROM early_revisions WHERE chat = ? HAVING count(*) > ?)";
         let &Revision {
@@ -191,6 +197,7 @@ impl Transaction<'_> {
             by,
             mut text,
             version,
+            ref target,
         } = revision;
         if relation == Relation::Deletion {
             text = "";
@@ -208,6 +215,7 @@ impl Transaction<'_> {
                 text,
                 awaits_response,
                 serde_json::to_string(&version)?,
+                target,
             ),
         )?;
         self.execute(PRUNE, (chat, EARLY_REVISIONS_MAX))
@@ -240,6 +248,7 @@ impl Revision<'_> {
             by,
             text,
             version,
+            ..
         } = self;
         if !self.is_allowed(message) {
             return;
@@ -254,7 +263,7 @@ impl Revision<'_> {
             if message
                 .versions
                 .get(key)
-                .is_some_and(|last| !is_newer(&message.chat, version, *last))
+                .is_some_and(|last| !is_newer(message, version, *last))
             {
                 return;
             }
@@ -284,9 +293,13 @@ impl Revision<'_> {
     }
 
     fn is_authorized(&self, message: &Message) -> bool {
+        let is_meant = match &self.target {
+            Some(target) => *target == target_of(&message.author, &message.id),
+            None => !message.is_encrypted,
+        };
         match self.relation {
-            Relation::Reaction => is_emoji(self.text),
-            Relation::Edit => self.by == message.author,
+            Relation::Reaction => is_meant && is_emoji(self.text),
+            Relation::Edit => is_meant && self.by == message.author,
             // In a group, the server checks that the sender is the author or an admin.
             Relation::Deletion => {
                 [&message.author, MODERATOR].contains(&self.by) || is_group(&message.chat)
@@ -301,9 +314,16 @@ pub(super) fn is_by_former_owner(message: &Message, owner_since_ms: i64) -> bool
     message.sent_at_ms.is_some_and(|time| time < owner_since_ms)
 }
 
-fn is_newer(chat: &str, version: Version, last: Version) -> bool {
-    // A group's seqs on different sides of a restore are not comparable.
-    if !is_group(chat) || version.seq.abs_diff(last.seq) < JUMP_SEQS_MIN {
+/// Identifies a message without its ref, which the server assigns.
+pub(crate) fn target_of(author: &str, id: &str) -> String {
+    format!("{author} {id}")
+}
+
+fn is_newer(message: &Message, version: Version, last: Version) -> bool {
+    // A group's seqs on different sides of a restore are not comparable, and only the times of
+    // encrypted revisions are authentic.
+    let is_comparable = !is_group(&message.chat) || version.seq.abs_diff(last.seq) < JUMP_SEQS_MIN;
+    if is_comparable && !message.is_encrypted {
         version.seq > last.seq
     } else {
         (version.sent_at_ms, version.seq) > (last.sent_at_ms, last.seq)

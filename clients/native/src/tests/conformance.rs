@@ -129,7 +129,7 @@ impl Model {
 
     fn serve(&mut self, request: Request) -> Option<Frame> {
         match request {
-            Request::Ack(v1::Ack { cursor }) => {
+            Request::Ack(v1::Ack { cursor, .. }) => {
                 self.acknowledged = cursor?.seq;
                 Some(Frame::Ack(v1::AckResponse {
                     cursor,
@@ -426,6 +426,8 @@ fn describe(message: &Message) -> String {
         Content::Redacted => "(redacted)",
         Content::Custom { .. } => "(custom)",
         Content::Unsupported => "(unsupported)",
+        Content::Undecryptable => "(undecryptable)",
+        Content::KeysChanged { .. } => "(keys)",
         Content::GroupChanged { .. } => "(group)",
         Content::Gap { is_rollback: true } => "(rollback)",
         Content::Gap { is_rollback: false } => "(gap)",

@@ -172,6 +172,7 @@ fn apply(tx: &Transaction<'_>, message: &Message, step: Step) -> Result<()> {
                 relation: Relation::Deletion,
                 by: "ann",
                 text: "",
+                target: None,
             };
             tx.apply_revision(tx.reload(message)?, &deletion)
         }

@@ -27,7 +27,7 @@ impl Store {
     /// Returns the store of one of Ann's devices.
     fn signed_in(path: &str, device: u32) -> Self {
         let mut store = Self::open(path, KEY).unwrap();
-        store.run(|tx| tx.complete_sign_in(credentials("ann", device)));
+        store.run(|tx| tx.complete_sign_in(credentials("ann", device), false));
         store
     }
 

@@ -42,10 +42,10 @@ fn unconfirmed_sign_out_outlives_the_data_and_the_next_account() {
     };
     store.wipe(false).unwrap();
     assert!(store.run(|tx| tx.secrets()).credentials.is_none());
-    store.run(|tx| tx.complete_sign_in(credentials("bob", 1)));
+    store.run(|tx| tx.complete_sign_in(credentials("bob", 1), false));
     store.wipe(true).unwrap();
     assert_eq!(pending(&mut store), ["ann"]);
     // Otherwise, the client would remove the device that it is using.
-    store.run(|tx| tx.complete_sign_in(credentials("ann", 1)));
+    store.run(|tx| tx.complete_sign_in(credentials("ann", 1), false));
     assert!(pending(&mut store).is_empty());
 }

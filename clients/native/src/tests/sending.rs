@@ -174,7 +174,7 @@ fn rejected_revision_is_reported_unless_its_message_shows_the_failure() {
     store.run(|tx| {
         tx.delete_locally(&message)?;
         tx.update_device(|device| device.account.is_removed = true)?;
-        tx.complete_sign_in(credentials("ann", 2))
+        tx.complete_sign_in(credentials("ann", 2), false)
     });
     let expected = (FailedAction::Deletion, None, "ID_TOO_OLD".into());
     assert_eq!(store.failures(), [expected]);

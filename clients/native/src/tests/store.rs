@@ -163,7 +163,7 @@ fn lost_key_costs_a_sign_in_and_a_wrong_key_nothing() {
     assert!(store.transact(0, |tx| tx.begin_sign_in("bob")).is_err());
     store.run(|tx| {
         tx.begin_sign_in("ann")
-            .and_then(|_| tx.complete_sign_in(credentials))
+            .and_then(|_| tx.complete_sign_in(credentials, false))
     });
     assert!(!is_removed(&mut store));
     assert_eq!(texts(&mut store), ["Hi", "Lake", "Queued"]);

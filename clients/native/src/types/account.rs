@@ -23,6 +23,8 @@ pub struct Account {
     pub server_history_ms: i64,
     /// Whether the server accepts reports, as of the last session.
     pub can_report: bool,
+    /// Whether the account's chats with other encrypted accounts are encrypted end to end.
+    pub is_encrypted: bool,
 }
 
 /// A PIN that was sent to a phone number.
@@ -35,6 +37,9 @@ pub struct PinRequest {
     pub secret: Vec<u8>,
     /// The PIN itself, if the server is in development mode.
     pub development_pin: Option<String>,
+    /// Whether the server retains delivered messages, which turns encryption off by default.
+    #[serde(default)]
+    pub keeps_history: bool,
 }
 
 /// A single-use invitation for another device.

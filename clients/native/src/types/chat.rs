@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Message, base64_bytes};
+use super::{Encryption, Message, base64_bytes};
 
 /// A conversation with a user or group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +43,8 @@ pub struct Chat {
     /// Removed members whom a restore of the cluster may have brought back. While one of them is in
     /// the group, this user's messages are rejected with `FORBIDDEN`.
     pub excluded_members: Vec<String>,
+    /// Whether new messages are encrypted end to end. Always show it.
+    pub encryption: Encryption,
 }
 
 /// Changes to a chat. All but the draft reach the user's other devices. Unset fields stay as they

@@ -25,6 +25,9 @@ pub struct Options {
     /// only during `sync`, never displaces the app's session, and does not transfer files.
     #[serde(default)]
     pub is_background: bool,
+    /// Whether an account that this device registers is encrypted end to end. It defaults to true
+    /// for `sign_up`, unless the server keeps history, and to false for `sign_in_with_token`.
+    pub encryption: Option<bool>,
 }
 
 /// The state of the session.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use roost_api::v1;
 use serde::{Deserialize, Serialize};
 
-use super::{GroupMember, base64_bytes};
+use super::{GroupMember, KeyChange, base64_bytes};
 
 /// A stored message or system event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,8 @@ pub struct Message {
     pub rejection_reason: Option<String>,
     /// Whether the message may have expired unnoticed, because this device missed receipts.
     pub is_status_unknown: bool,
-    /// Group members who did not get the message because their queues were full.
+    /// Group members who did not get the message because their queues were full, or who could not
+    /// decrypt it.
     pub not_delivered_to: Vec<String>,
     /// Whether the message counts toward its chat's `unread`.
     pub is_unread: bool,
@@ -45,6 +46,10 @@ pub struct Message {
     pub is_edited: bool,
     /// Whether the message is history, for which the app should not alert the user.
     pub is_imported: bool,
+    /// Whether the message was encrypted end to end. In an encrypted chat, mark a message that was
+    /// not, because the server could have written it. It is false while the message is queued.
+    #[serde(default)]
+    pub is_encrypted: bool,
     /// The message that this one replies to.
     pub reply: Option<Quote>,
     /// Emoji by user id.
@@ -147,6 +152,14 @@ pub enum Content {
     Redacted,
     /// A message that is invalid, or that only a newer client can display.
     Unsupported,
+    /// An encrypted message that this device cannot read, usually because it was sent before this
+    /// device was added. Unless another device has read it, its sender sees that it was not delivered.
+    Undecryptable,
+    /// The keys of the message's author have changed. Only this device has the message.
+    KeysChanged {
+        /// The change.
+        change: KeyChange,
+    },
     /// The message's author has changed the group.
     GroupChanged {
         /// The name, if the group was renamed.
@@ -219,6 +232,9 @@ pub struct FileMetadata {
     /// For a voice message, up to 64 amplitudes from 0 to 255.
     #[serde(with = "base64_bytes")]
     pub waveform: Vec<u8>,
+    /// The key with which the content is encrypted on the server, or empty.
+    #[serde(default, with = "base64_bytes")]
+    pub key: Vec<u8>,
     /// Whether the content is on this device.
     pub is_downloaded: bool,
     /// Whether the server no longer has the file.
@@ -273,6 +289,8 @@ pub struct Quote {
     pub local_id: Option<i64>,
     /// Its position on the server.
     pub message_ref: Option<Cursor>,
+    /// Its id, if the reply was encrypted and has named it.
+    pub id: Option<String>,
     /// The first 1,000 characters of its text or caption.
     pub text: String,
     /// Its file.
@@ -292,7 +310,7 @@ pub enum DeliveryStatus {
     Delivered,
     /// Read by the recipient.
     Read,
-    /// Its time to live ended before it was delivered.
+    /// Not delivered: its time to live has ended, or the recipient could not decrypt it.
     Expired,
     /// Permanently rejected by the server.
     Rejected,
@@ -323,6 +341,11 @@ impl Message {
         )
     }
 
+    /// Whether the message was encrypted, and this device could read it.
+    pub(crate) fn is_authentic(&self) -> bool {
+        self.is_encrypted && self.content != Content::Undecryptable
+    }
+
     pub(crate) fn is_deleted(&self) -> bool {
         matches!(self.content, Content::Deleted { .. })
     }
@@ -349,5 +372,14 @@ impl From<Cursor> for v1::Cursor {
             incarnation: cursor.incarnation as u64,
             seq: cursor.seq as u64,
         }
+    }
+}
+
+impl Quote {
+    /// Whether the message with the quoted ref is the one that the reply's author has meant. The
+    /// server can give plaintext any id.
+    pub(crate) fn matches(&self, quoted: &Message, is_reply_encrypted: bool) -> bool {
+        let is_named = |id| (id, &self.author) == (&quoted.id, &quoted.author);
+        self.id.as_ref().is_none_or(is_named) && (quoted.is_encrypted || !is_reply_encrypted)
     }
 }

@@ -6,6 +6,7 @@
 mod account;
 mod chat;
 mod client;
+mod encryption;
 mod error;
 mod history;
 mod message;
@@ -13,6 +14,7 @@ mod message;
 pub use account::*;
 pub use chat::*;
 pub use client::*;
+pub use encryption::*;
 pub use error::*;
 pub use history::*;
 pub use message::*;

@@ -12,6 +12,7 @@ use roost_client::wire::{Connection, Dialer, Failure, uptime};
 use tokio::time::{sleep, timeout};
 
 use super::backlog_probe::BacklogProbe;
+use super::keys::KeyRequests;
 use super::{BACKOFF, failure_state};
 use crate::context::{Context, Login};
 use crate::session::{self, Session};
@@ -41,6 +42,7 @@ struct Driver<'a> {
     /// Whether the server has attached the session to the queue.
     is_attached: bool,
     probe: BacklogProbe,
+    keys: KeyRequests<'a>,
     received_at: Duration,
     ping_at: Duration,
     is_ping_pending: bool,
@@ -140,6 +142,7 @@ async fn connect(
         unsent: VecDeque::new(),
         is_attached: false,
         probe: BacklogProbe::default(),
+        keys: KeyRequests::default(),
         received_at: now,
         // The server attaches the session when the first frame arrives.
         ping_at: now,
@@ -193,6 +196,7 @@ impl Driver<'_> {
                     self.unsent.push_back(Request::Ephemeral(event));
                     continue;
                 }
+                Some(()) = self.keys.next() => {}
                 frames = inbound.next() => match frames {
                     Some(frames) => batch = frames,
                     None => return Ok(Failure::Lost("the connection was closed".to_owned())),
@@ -254,6 +258,7 @@ impl Driver<'_> {
     fn handle_output(&mut self, output: session::Output, is_settled: bool) {
         let now = uptime();
         self.unsent.extend(output.requests);
+        (self.keys).start(self.login, output.wanted_keys, output.record);
         self.step_at = output.wake_after.map_or(Duration::MAX, |delay| now + delay);
         if !is_settled && !self.is_ping_pending {
             self.ping_at = self.ping_at.min(now + BUSY_PING_INTERVAL);

@@ -8,14 +8,15 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use roost_api::v1::Code;
 use roost_client::wire::Backoff;
+use roost_encryption::files::{self, CHUNK_BYTES, SEALED_CHUNK_BYTES};
 use tokio::time::{Instant, sleep_until};
 
-use super::BACKOFF;
 use super::media::{Media, permanent_code};
+use super::{BACKOFF, fetch_keys};
 use crate::context::{Context, Login};
 use crate::store::Transaction;
 use crate::store::files::{Transfer, TransferKey, TransferKind};
-use crate::{Error, Event, FileMetadata, Message, Result};
+use crate::{Encryption, Error, Event, FileMetadata, Message, Result};
 
 const CONCURRENT_TRANSFERS_MAX: usize = 4;
 /// Number of consecutive attempts without progress after which a transfer counts as stalled. Their
@@ -136,16 +137,16 @@ impl Attempt<'_> {
     }
 
     async fn upload(&mut self) -> Result<()> {
-        let file = self.metadata().await?;
         let mut offset = match self.media.offset(&self.transfer.id).await {
             Err(error) if error.final_code() == Some(Code::NotFound) => {
-                self.start_upload(&file).await.map(|()| 0)?
+                self.start_upload().await.map(|()| 0)?
             }
             result => result?,
         };
-        while offset < file.size_bytes {
+        let file = self.metadata().await?;
+        while offset < remote_size(&file) {
             let chunk = self
-                .transact(move |tx, _, message| tx.read_chunk(&message, offset))
+                .transact(move |tx, _, message| read_for_upload(tx, &message, offset))
                 .await?;
             if chunk.is_empty() {
                 return Err(Error::server(
@@ -166,14 +167,44 @@ impl Attempt<'_> {
         .await
     }
 
-    async fn start_upload(&mut self, file: &FileMetadata) -> Result<()> {
+    /// Gives a new file a key, unless its chat is known to be unencrypted.
+    async fn choose_key(&self) -> Result<()> {
+        let encryption = |tx: &Transaction<'_>, chat: &str| Ok(tx.encryption(&tx.chat_row(chat)?));
+        if self
+            .transact(move |tx, it, _| encryption(tx, &it.chat))
+            .await?
+            == Encryption::Unknown
+        {
+            fetch_keys(self.login, &self.transfer.chat).await?;
+        }
+        self.transact(move |tx, transfer, mut message| {
+            let is_plain = encryption(tx, &transfer.chat)? == Encryption::Off;
+            match message.file_mut() {
+                Some(file) if !is_plain && file.id.is_empty() && file.key.is_empty() => {
+                    file.key = files::generate_key().into();
+                    tx.put_message(&message)
+                }
+                Some(_) | None => Ok(()),
+            }
+        })
+        .await
+    }
+
+    async fn start_upload(&mut self) -> Result<()> {
+        self.choose_key().await?;
+        let file = self.metadata().await?;
         let digest = hex::encode(&file.digest);
         let metadata = [
             ("to", &*self.transfer.chat),
             ("filetype", &file.mime_type),
             ("sha256", &digest),
         ];
-        let id = self.media.create(file.size_bytes, &metadata).await?;
+        let metadata = if file.key.is_empty() {
+            &metadata
+        } else {
+            &metadata[..1]
+        };
+        let id = self.media.create(remote_size(&file), metadata).await?;
         let started = Transfer {
             id: id.clone(),
             ..self.transfer.clone()
@@ -204,21 +235,48 @@ impl Attempt<'_> {
             {
                 return Err(Error::storage("the download would fill the disk", true));
             }
-            let chunk = self
-                .media
-                .download(&self.transfer.id, offset, file.size_bytes)
-                .await?;
+            let (start, chunk) = self.download_from(&file, offset).await?;
             offset = self
-                .transact(move |tx, _, message| tx.append_to_file(&message, offset, &chunk))
+                .transact(move |tx, _, message| tx.append_to_file(&message, start, &chunk))
                 .await?;
             self.report(offset, &file);
         }
         let is_intact = self
             .transact(|tx, _, message| tx.complete_file(message))
             .await?;
-        is_intact
-            .then_some(())
-            .ok_or_else(|| Error::server(Code::NotFound, "the file does not match its message"))
+        is_intact.then_some(()).ok_or_else(mismatch)
+    }
+
+    /// Downloads some of a file's plaintext that includes the byte at `offset`, and returns it with
+    /// its own offset.
+    async fn download_from(&mut self, file: &FileMetadata, offset: i64) -> Result<(i64, Vec<u8>)> {
+        let (id, size) = (&self.transfer.id, remote_size(file));
+        let Ok(key) = file.key[..].try_into() else {
+            return Ok((offset, self.media.download(id, offset, size).await?));
+        };
+        let first = offset as u64 / CHUNK_BYTES as u64;
+        let start = (first * SEALED_CHUNK_BYTES as u64) as i64;
+        let mut sealed = Vec::new();
+        // The rest of a chunk costs another request, but nothing is downloaded twice.
+        while start + (sealed.len() as i64) < size
+            && (sealed.is_empty() || sealed.len() % SEALED_CHUNK_BYTES > 0)
+        {
+            let end = match sealed.len() {
+                0 => size,
+                length => size.min(start + length.next_multiple_of(SEALED_CHUNK_BYTES) as i64),
+            };
+            sealed.extend(
+                self.media
+                    .download(id, start + sealed.len() as i64, end)
+                    .await?,
+            );
+        }
+        let mut plaintext = Vec::new();
+        for (index, chunk) in (first..).zip(sealed.chunks(SEALED_CHUNK_BYTES)) {
+            let chunk = files::open_chunk(key, file.size_bytes as u64, index, chunk);
+            plaintext.extend(chunk.ok_or_else(mismatch)?);
+        }
+        Ok(((first * CHUNK_BYTES as u64) as i64, plaintext))
     }
 
     async fn clean_up(&mut self) -> Result<()> {
@@ -263,7 +321,39 @@ impl Attempt<'_> {
         self.login.database.emit(Event::Progress {
             chat,
             local_id,
-            fraction: offset as f64 / file.size_bytes as f64,
+            fraction: (offset as f64 / file.size_bytes as f64).min(1.0),
         });
     }
+}
+
+/// Returns the size of a file on the server.
+fn remote_size(file: &FileMetadata) -> i64 {
+    match file.key.is_empty() {
+        true => file.size_bytes,
+        false => files::sealed_size(file.size_bytes as u64) as i64,
+    }
+}
+
+/// Returns the next bytes of an upload from `offset` on, which are empty if the content is gone.
+fn read_for_upload(tx: &Transaction<'_>, message: &Message, offset: i64) -> Result<Vec<u8>> {
+    let encrypted =
+        (message.file()).and_then(|it| Some((it.key[..].try_into().ok()?, it.size_bytes)));
+    let Some((key, size)) = encrypted else {
+        return tx.read_chunk(message, offset);
+    };
+    let first = offset as u64 / SEALED_CHUNK_BYTES as u64;
+    let mut plaintext = Vec::new();
+    let start = (first * CHUNK_BYTES as u64) as i64;
+    tx.read_file(message, start, CHUNK_BYTES as i64, |it| {
+        plaintext.extend(it)
+    })?;
+    let chunks = (first..).zip(plaintext.chunks(CHUNK_BYTES));
+    let sealed = chunks.map_while(|(index, it)| files::seal_chunk(key, size as u64, index, it));
+    let sealed = Vec::from_iter(sealed).concat();
+    let rest = sealed.get(offset as usize % SEALED_CHUNK_BYTES..);
+    Ok(rest.unwrap_or_default().to_vec())
+}
+
+fn mismatch() -> Error {
+    Error::server(Code::NotFound, "the file does not match its message")
 }

@@ -7,6 +7,7 @@ mod connection;
 mod fetches;
 mod files;
 mod history;
+mod keys;
 mod media;
 mod sign_outs;
 
@@ -24,6 +25,7 @@ use crate::context::{Context, Login};
 use crate::{ConnectionState, Error, Event, Result};
 pub(crate) use connection::presence;
 pub(crate) use fetches::{fetch_group, fetch_notified_names};
+pub(crate) use keys::fetch_keys;
 pub(crate) use sign_outs::finish_sign_outs;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));

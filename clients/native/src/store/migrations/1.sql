@@ -81,6 +81,7 @@ CREATE TABLE early_revisions (
   text TEXT NOT NULL,
   awaits_response INTEGER NOT NULL,
   version TEXT NOT NULL,
+  target TEXT,
   PRIMARY KEY (chat, side, incarnation, seq, author, relation)
 ) STRICT;
 
@@ -145,4 +146,11 @@ CREATE TABLE history_transfers (
   id TEXT PRIMARY KEY,
   is_active INTEGER NOT NULL,
   sealed BLOB NOT NULL
+) STRICT;
+
+-- The rows of `roost-encryption`, sealed with the storage key.
+CREATE TABLE keyring (
+  chat TEXT, name TEXT,
+  sealed BLOB NOT NULL,
+  PRIMARY KEY (chat, name)
 ) STRICT;
