@@ -13,6 +13,7 @@ import {
   newerFields,
   toWireState,
 } from './core/chat_state.js'
+import type { EntryKeyring } from './core/encryption.js'
 import { ServerError } from './core/errors.js'
 import { addFailure } from './core/failures.js'
 import {
@@ -44,6 +45,8 @@ const BATCH_MAX = 100
 export interface AccountSyncContext {
   store: Pick<Store, 'read' | 'write'>
   accounts: AccountsClient
+  /** Set for an encrypted account. */
+  loadKeyring?: () => Promise<EntryKeyring>
 }
 
 /** Does one piece of the work that needs no connection. Returns false if there is none. */
@@ -144,11 +147,15 @@ export async function fetchNext(context: AccountSyncContext): Promise<boolean | 
 }
 
 export async function fetchGroup(
-  { store, accounts }: AccountSyncContext,
+  { store, accounts, loadKeyring }: AccountSyncContext,
   fetch: Fetch,
 ): Promise<void> {
   const group = await accounts.getGroup({ group: fetch.id })
-  await store.write((tx) => storeGroup(tx, group, fetch, Date.now()))
+  const keyring = await loadKeyring?.()
+  await store.write(async (tx) => {
+    await storeGroup(tx, group, fetch, Date.now())
+    await keyring?.applyMembers(tx, group.group)
+  })
 }
 
 async function fetchProfiles(

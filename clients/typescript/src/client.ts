@@ -13,6 +13,7 @@ import * as account from './client/account.js'
 import * as chats from './client/chats.js'
 import * as contacts from './client/contacts.js'
 import { ClientContext, type RoostOptions } from './client/context.js'
+import * as trust from './client/encryption.js'
 import * as files from './client/files.js'
 import * as groups from './client/groups.js'
 import * as history from './client/history_transfers.js'
@@ -27,6 +28,7 @@ import type {
   ConnectionState,
   DeviceList,
   Draft,
+  Encryption,
   Failure,
   Group,
   GroupPatch,
@@ -40,6 +42,7 @@ import type {
   ProfilePatch,
   PushService,
   RoostEvent,
+  SafetyNumber,
   SyncResult,
 } from './core/types.js'
 
@@ -503,15 +506,57 @@ export class Roost {
     return files.evictFiles(this.context, chat)
   }
 
+  // Encryption
+
+  /**
+   * Returns whether a chat is encrypted, and requests its recipient's keys if that is `unknown`.
+   * Call it when the user opens a chat. It stays `unknown` if there is no such user.
+   */
+  getEncryption(chat: string): Promise<Encryption> {
+    return trust.getEncryption(this.context, chat)
+  }
+
+  /**
+   * Resumes a paused chat. `encryption` is the state that the user has accepted, `newKey` or `downgraded`;
+   * nothing happens if the chat is in another one by now. The users with new devices are then no
+   * longer verified. After `downgraded`, queued messages go out unencrypted.
+   */
+  approveEncryptionChange(chat: string, encryption: Encryption): Promise<void> {
+    return trust.approveEncryptionChange(this.context, chat, encryption)
+  }
+
+  /**
+   * Requests a user's keys, and returns the safety number of the chat with them. Returns nothing
+   * unless both accounts are encrypted and have devices.
+   */
+  getSafetyNumber(user: string): Promise<SafetyNumber | undefined> {
+    return trust.getSafetyNumber(this.context, user)
+  }
+
+  /**
+   * Marks a user as verified on this device, if `digits` is the current safety number, and returns
+   * whether it is. Pass the digits that the user has compared or scanned, or nothing to remove the
+   * mark. From then on, a new device of either user pauses their chats.
+   *
+   * @throws `InvalidError` unless the account is encrypted and `user` is the id of a user.
+   */
+  setVerified(user: string, digits?: string): Promise<boolean> {
+    return trust.setVerified(this.context, user, digits)
+  }
+
   // Groups
 
   /**
    * Requests a group that the user owns. After an error, the same arguments give the same group.
    *
-   * @throws `ServerError` with `INVALID` if the name is empty or too long, or an id is malformed.
+   * `isEncrypted` defaults to that of the account, and can never change. An encrypted group has at
+   * most 256 members, and users whose `getEncryption` is `off` do not join it.
+   *
+   * @throws `ServerError` with `INVALID` if the name is empty or too long, or an id is malformed,
+   *   or with `FORBIDDEN` if only the group is encrypted.
    */
-  createGroup(name: string, members: string[]): Promise<Group> {
-    return groups.createGroup(this.context, name, members)
+  createGroup(name: string, members: string[], isEncrypted?: boolean): Promise<Group> {
+    return groups.createGroup(this.context, name, members, isEncrypted)
   }
 
   /**

@@ -7,11 +7,13 @@
  */
 
 import { toBinary } from '@bufbuild/protobuf'
+import type { AccountsClient } from './accounts.js'
 import { Views } from './client/views.js'
 import { toOutgoing, tryDecode } from './core/body.js'
+import { canEncrypt, confirmUnreadable } from './core/encryption.js'
 import { SYSTEM_CHAT } from './core/ids.js'
 import { applyEntries } from './core/inbox.js'
-import { applySendResponse, storeSendTimes } from './core/outbox.js'
+import { applySendResponse, prepareMessages } from './core/outbox.js'
 import { applyReceipts } from './core/receipts.js'
 import { applyWelcome, listSendable } from './core/resend_after_restore.js'
 import {
@@ -22,14 +24,24 @@ import {
   Session,
   type SessionParams,
 } from './core/session.js'
-import type { ChatRow, Credentials, Store } from './core/store.js'
+import {
+  type ChatRow,
+  type Credentials,
+  getMetadata,
+  type OutboxRow,
+  type Store,
+} from './core/store.js'
 import type { Cursor } from './core/types.js'
+import type { Encryptor } from './encryption/index.js'
+import type { KeyRequests } from './encryption/key_requests.js'
 import {
   ClientFrameSchema,
   type Entries,
   type EphemeralEvent,
   type Goodbye,
+  Kind,
   type Receipts,
+  Relation,
   type SendResponse,
   ServerFrameSchema,
   type Welcome,
@@ -44,6 +56,9 @@ export interface ConnectionOptions {
   /** The local store. Writes fail if another tab has become the leader. */
   store: Pick<Store, 'read' | 'write'>
   login: SessionParams & Credentials
+  accounts: AccountsClient
+  /** Set if the account is encrypted. */
+  encryptor?: Encryptor
   /** Maximum time to wait for the server's welcome frame, including the name lookup. */
   handshakeTimeoutMs: number
   onHandshakeTimeout: () => void
@@ -64,6 +79,11 @@ export class Connection {
   readonly #options: ConnectionOptions
   readonly #socket: WebSocket
   readonly #session: Session
+  readonly #ended = new AbortController()
+  /** Set if the account is encrypted. */
+  readonly #keys?: KeyRequests
+  /** Runs the transactions that may use the keyring. */
+  readonly #writer: Pick<Store, 'write'>
   /** Ids of the messages that were passed to the session and do not have a stored response yet. */
   readonly #submittedIds = new Set<string>()
   /** Chats with a flush already scheduled. */
@@ -78,6 +98,8 @@ export class Connection {
   #hasFailed = false
   #writeQueue: Promise<void> = Promise.resolve()
   #acknowledgedCursor?: Cursor
+  /** Whether the last acknowledgment listed unreadable entries. */
+  #hasUnreadable = false
   #timer: ReturnType<typeof setTimeout>
   #resolveClosed?: (goodbye: Goodbye | undefined) => void
 
@@ -85,6 +107,12 @@ export class Connection {
     this.#options = options
     this.#socket = socket
     this.#session = new Session(options.login, randomProducerId, Date.now())
+    const { encryptor } = options
+    const flush = (chat: string) => this.flushChat(chat)
+    this.#keys =
+      encryptor &&
+      new encryptor.KeyRequests(encryptor.createKeyring(), options, flush, this.#ended.signal)
+    this.#writer = this.#keys ?? options.store
     this.closed = new Promise((resolve) => (this.#resolveClosed = resolve))
     this.#timer = setTimeout(() => {
       options.onHandshakeTimeout()
@@ -136,6 +164,7 @@ export class Connection {
   close(goodbye?: Goodbye): void {
     if (this.#state === 'ended') return
     this.#state = 'ended'
+    this.#ended.abort()
     clearTimeout(this.#timer)
     this.#socket.close()
     void this.#writeQueue.then(() => this.#resolveClosed?.(goodbye))
@@ -160,8 +189,13 @@ export class Connection {
       case 'opened':
         this.#handleWelcome(effect.welcome)
         return
-      case 'store-send-times':
-        this.#enqueue(() => this.#storeSendTimes(effect.to, effect.messages))
+      case 'prepare':
+        this.#enqueue(() => this.#prepare(effect.to, effect.messages))
+        return
+      case 'stale-keys':
+        this.#enqueue(() =>
+          this.#writer.write(async (tx) => this.#keys?.keyring.invalidateKeys(tx, effect.to)),
+        )
         return
       case 'response':
         this.#enqueue(() => this.#handleSendResponse(effect.message, effect.response))
@@ -174,6 +208,8 @@ export class Connection {
         return
       case 'acknowledged':
         this.#acknowledgedCursor = effect.cursor
+        if (this.#hasUnreadable)
+          this.#enqueue(() => this.#writer.write((tx) => confirmUnreadable(tx, effect.cursor)))
         for (const chat of this.#pendingReadMarks) this.flushChat(chat)
         return
       case 'read':
@@ -189,13 +225,17 @@ export class Connection {
   }
 
   #handleWelcome(welcome: Welcome): void {
-    const { store, broadcast, onOpened, onTransfersChanged } = this.#options
+    const { login, broadcast, onOpened, onTransfersChanged } = this.#options
     const nowMs = Date.now()
     this.#state = 'open'
     this.#acknowledgedCursor = welcome.cursor && fromWire(welcome.cursor)
     this.#enqueue(async () => {
-      if (await store.write((tx) => applyWelcome(tx, this.#options.login.user, welcome, nowMs)))
-        onTransfersChanged()
+      const wasRestored = await this.#writer.write(async (tx) => {
+        const wasRestored = await applyWelcome(tx, login.user, welcome, nowMs)
+        await this.#keys?.keyring.startSession(tx, welcome)
+        return wasRestored
+      })
+      if (wasRestored) onTransfersChanged()
       broadcast({ type: 'account' })
     })
     this.flushAll()
@@ -227,13 +267,25 @@ export class Connection {
     const rows = await store.read((tx) => listSendable(tx, login.user, range))
     const newRows = rows.filter(({ id }) => !this.#submittedIds.has(id))
     for (const { id } of newRows) this.#submittedIds.add(id)
-    this.#runEffects(this.#session.send(newRows.map(toOutgoing), Date.now()))
+    const messages = newRows.map((row) => ({
+      ...toOutgoing(row),
+      needsSealing: hasContent(row) && canEncrypt(login, row.to),
+    }))
+    this.#runEffects(this.#session.send(messages, Date.now()))
   }
 
-  async #storeSendTimes(to: string, messages: OutgoingMessage[]): Promise<void> {
+  async #prepare(to: string, messages: OutgoingMessage[]): Promise<void> {
     if (this.#state === 'ended') return
-    const remaining = await this.#options.store.write((tx) => storeSendTimes(tx, messages))
-    this.#runEffects(this.#session.handleSendTimesStored(to, remaining, Date.now()))
+    const { ready, isWaiting } = await this.#writer.write((tx) =>
+      prepareMessages(tx, messages, this.#keys?.keyring.sealer(tx)),
+    )
+    // The next `flushChat` submits these again, if they are still in the outbox.
+    const others = messages.filter(({ id }) => !ready.some((message) => message.id === id))
+    if (isWaiting) others.push(...this.#session.takeUnsent(to))
+    for (const { id } of others) this.#submittedIds.delete(id)
+    this.#runEffects(this.#session.handlePrepared(to, ready, Date.now()))
+    // A rejection may have released later rows.
+    if (others.length > 0 && !isWaiting) this.flushChat(to)
   }
 
   async #handleSendResponse(message: OutgoingMessage, response: SendResponse): Promise<void> {
@@ -246,15 +298,17 @@ export class Connection {
   }
 
   async #handleEntries(entries: Entries): Promise<void> {
-    const { store, login, broadcast, onTransfersChanged } = this.#options
-    const { cursor, readChats, messages } = await store.write(async (tx) => {
-      const { arrivals, ...applied } = await applyEntries(tx, login, entries, Date.now())
+    const { login, broadcast, onTransfersChanged } = this.#options
+    const keyring = this.#keys?.keyring
+    const { cursor, readChats, messages, unreadable } = await this.#writer.write(async (tx) => {
+      const { arrivals, ...applied } = await applyEntries(tx, login, entries, Date.now(), keyring)
       const views = new Views(tx)
       const messages = await Promise.all(arrivals.map((key) => views.messageAt(key)))
-      return { ...applied, messages }
+      return { ...applied, messages, unreadable: await getMetadata(tx, 'unreadable') }
     })
+    this.#hasUnreadable = Boolean(unreadable?.length)
     for (const chat of readChats) this.#pendingReadMarks.add(chat)
-    this.#runEffects([this.#session.acknowledge(cursor)])
+    this.#runEffects([this.#session.acknowledge(cursor, unreadable)])
     for (const message of messages) if (message) broadcast({ type: 'message', message })
     onTransfersChanged()
   }
@@ -315,6 +369,10 @@ export class Connection {
     })
   }
 }
+
+/** Whether a row is encrypted in an encrypted chat. History signals have their own encryption. */
+const hasContent = ({ statusOf, kind, relatesTo }: OutboxRow): boolean =>
+  !statusOf && kind !== Kind.DATA && relatesTo?.relation !== Relation.DELETION
 
 /** Whether only the user's other devices may learn that a chat was read. */
 const isReadPrivately = ({ id, isMessageRequest }: ChatRow): boolean =>

@@ -6,7 +6,16 @@
  * chats.
  */
 
-import type { Credentials, Store, Transfer, WriteTransaction } from './core/store.js'
+import type { AccountsClient } from './accounts.js'
+import { encryptionOf } from './core/encryption.js'
+import { getOrCreateChat } from './core/messages.js'
+import type {
+  Credentials,
+  ReadTransaction,
+  Store,
+  Transfer,
+  WriteTransaction,
+} from './core/store.js'
 import {
   readPartialFile,
   recordDownloadChunk,
@@ -15,6 +24,7 @@ import {
   recordUploadDone,
   recordUploadStarted,
 } from './core/transfer_state.js'
+import type { Encryptor } from './encryption/index.js'
 import { Code } from './gen/roost/v1/messaging_pb.js'
 import { isPermanent, MediaClient, TransferError } from './media_client.js'
 import { sha256 } from './sha256.js'
@@ -29,6 +39,8 @@ export interface FileTransfersOptions {
   store: Store
   account: Credentials
   nodes: string[]
+  accounts: AccountsClient
+  encryptor: () => Promise<Encryptor>
   broadcast: (message: TabMessage) => void
   stopSignal: AbortSignal
   /** Runs a write transaction if this tab is still the leader. */
@@ -140,15 +152,20 @@ export class FileTransfers {
     const { store, write } = this.#options
     const file = await store.read((tx) => tx.get('files', [transfer.chat, transfer.localId]))
     if (!file) return write((tx) => recordTransferFailed(tx, transfer, Code.INVALID))
-    const message = await store.read((tx) => tx.get('messages', [transfer.chat, transfer.localId]))
-    const content = new Blob([file.bytes as BlobPart], {
-      type: message?.content.type === 'file' ? message.content.file.mimeType : '',
-    })
     const digest = await sha256(file.bytes)
     let { id } = transfer
     let offset = id === undefined ? undefined : await this.#media.queryOffset({ ...transfer, id })
+    if (offset === undefined) await this.#chooseKey(transfer)
+    const message = await store.read((tx) => tx.get('messages', [transfer.chat, transfer.localId]))
+    // Without its message, nothing says whether the file must be encrypted.
+    if (message?.content.type !== 'file') return
+    const { key, mimeType } = message.content.file
+    const content = key
+      ? await (await this.#options.encryptor()).module.sealFile(key, file.bytes)
+      : new Blob([file.bytes as BlobPart], { type: mimeType })
     if (id === undefined || offset === undefined) {
-      const metadata = { to: transfer.chat, filetype: content.type, sha256: toHex(digest) }
+      const details = !key && { filetype: content.type, sha256: toHex(digest) }
+      const metadata = { to: transfer.chat, ...details }
       const uploadId = await this.#media.createUpload(content.size, metadata)
       if (!(await write((tx) => recordUploadStarted(tx, transfer, uploadId)))) return
       id = uploadId
@@ -164,18 +181,41 @@ export class FileTransfers {
     await write((tx) => recordUploadDone(tx, transfer, address.id, digest))
   }
 
+  /** Gives a new file a key, unless its chat is known to be unencrypted. */
+  async #chooseKey({ chat, localId }: Transfer): Promise<void> {
+    const { store, write, account, accounts, encryptor } = this.#options
+    const encryption = async (tx: ReadTransaction) =>
+      encryptionOf(account, await getOrCreateChat(tx, chat))
+    const context = { accounts, store: { read: store.read.bind(store), write } }
+    if ((await store.read(encryption)) === 'unknown')
+      await (await encryptor()).createKeyring().fetchKeys(context, chat)
+    await write(async (tx) => {
+      const message = await tx.get('messages', [chat, localId])
+      if (message?.content.type !== 'file' || (await encryption(tx)) === 'off') return
+      const { content } = message
+      if (content.file.id || content.file.key) return
+      const file = { ...content.file, key: crypto.getRandomValues(new Uint8Array(32)) }
+      tx.put('messages', { ...message, content: { ...content, file } })
+    })
+  }
+
   async #download(transfer: Transfer): Promise<void> {
     const { store, write } = this.#options
     const message = await store.read((tx) => tx.get('messages', [transfer.chat, transfer.localId]))
     if (message?.content.type !== 'file') return
-    const { sizeBytes, digest } = message.content.file
+    const { sizeBytes, digest, key } = message.content.file
+    let download = async (offset: number, size: number): Promise<Uint8Array> =>
+      new Uint8Array(await (await this.#media.downloadChunk(transfer, offset, size)).arrayBuffer())
+    if (key) {
+      const { module, decrypting } = await this.#options.encryptor()
+      download = decrypting(module, key, download)
+    }
     const chunks = await store.read((tx) => readPartialFile(tx, transfer))
     let offset = chunks.reduce((sum, { length }) => sum + length, 0)
     while (offset < sizeBytes) {
       if (!(await this.#isStillNeeded(transfer))) return
       this.#reportProgress(transfer, offset / sizeBytes)
-      const chunk = await this.#media.downloadChunk(transfer, offset, sizeBytes)
-      const bytes = new Uint8Array(await chunk.arrayBuffer())
+      const bytes = await download(offset, sizeBytes)
       if (offset + bytes.length < sizeBytes)
         await write((tx) => recordDownloadChunk(tx, transfer, offset, bytes))
       chunks.push(bytes)

@@ -37,6 +37,7 @@ export async function open(
   const roost = await Roost.open({
     leaderElection: (onMessage) => tabLeaderElection(name, onMessage),
     isBackground,
+    loadEncryption,
     ...options,
     nodes,
     store,
@@ -44,6 +45,18 @@ export async function open(
   addEventListener('online', () => roost.reconnect())
   if (!isBackground) document.addEventListener('visibilitychange', () => roost.reconnect())
   return roost
+}
+
+async function loadEncryption(): Promise<BufferSource> {
+  // Let the page paint first. A hidden page has no frames, and a worker no such function.
+  await new Promise((resolve) => {
+    globalThis.requestAnimationFrame?.(() => setTimeout(resolve))
+    setTimeout(resolve, PAINT_WAIT_MS)
+  })
+  const url = new URL('./encryption.wasm', import.meta.url)
+  const response = await fetch(url, { signal: AbortSignal.timeout(MODULE_TIMEOUT_MS) })
+  if (!response.ok) throw new Error(`status ${response.status}`)
+  return response.arrayBuffer()
 }
 
 function failToOpen(cause: unknown): never {
@@ -75,3 +88,6 @@ async function discoverNodes(store: Store, seedNode: string): Promise<string[]> 
 const DISCOVERY_TIMEOUT_MS = 2_000
 /** On a slow network, the cached node list is used after this long. */
 const CACHED_NODES_FALLBACK_MS = 200
+/** Enough for the WebAssembly module at 16 kbit/s. */
+const MODULE_TIMEOUT_MS = 120_000
+const PAINT_WAIT_MS = 100

@@ -21,7 +21,7 @@ export async function openIndexedDb(name = 'roost'): Promise<Store> {
 }
 
 async function connect(name: string): Promise<IDBPDatabase> {
-  const database = await openDB(name, 6, {
+  const database = await openDB(name, 7, {
     upgrade(database, _from, _to, transaction) {
       for (const table of TABLES.filter((table) => !database.objectStoreNames.contains(table))) {
         const key = PRIMARY_KEYS[table]

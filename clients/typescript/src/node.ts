@@ -1,5 +1,6 @@
 /** Node.js entry point of the Roost SDK. Requires Node.js 26 or later. */
 
+import { readFile } from 'node:fs/promises'
 import { Roost, type RoostOptions } from './client.js'
 import { openSqlite } from './sqlite.js'
 import { singleProcessElection } from './tab_leader.js'
@@ -24,6 +25,7 @@ export async function open(
     leaderElection: singleProcessElection,
     store: openSqlite(path),
     nodes,
+    loadEncryption: () => readFile(new URL('./encryption.wasm', import.meta.url)),
     ...options,
   })
 }

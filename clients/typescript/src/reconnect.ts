@@ -5,7 +5,7 @@
 
 import { create } from '@bufbuild/protobuf'
 import { clearStep, fetchAccount, fetchNext, sendStates } from './account_sync.js'
-import { createAccountsClient, isDeviceRemovedCode } from './accounts.js'
+import { type AccountsClient, createAccountsClient, isDeviceRemovedCode } from './accounts.js'
 import { Connection } from './connection.js'
 import { StorageError } from './core/errors.js'
 import { hasHistoryWork } from './core/history_state.js'
@@ -19,6 +19,7 @@ import {
   type WriteTransaction,
 } from './core/store.js'
 import type { ConnectionState } from './core/types.js'
+import type { Encryptor } from './encryption/index.js'
 import { FileTransfers } from './file_transfers.js'
 import {
   Code,
@@ -76,11 +77,13 @@ export interface ReconnectorOptions {
   connect: (url: string) => WebSocket
   /** Deletes all local data, because another device has asked for that. */
   wipe: () => Promise<void>
+  encryptor: () => Promise<Encryptor>
   isBackground?: boolean
 }
 
 export class Reconnector {
   readonly #options: ReconnectorOptions
+  readonly #accounts: AccountsClient
   readonly #transfers: FileTransfers
   readonly #history: StepRunner
   readonly #accountSync: StepRunner
@@ -115,13 +118,15 @@ export class Reconnector {
     // A service worker uses the lowest epoch, so that its session never displaces another.
     if (options.isBackground) this.#epoch = create(EpochSchema)
     const onProgress = () => this.#connection?.handleTransferProgress()
+    const { account, nodes, broadcast, stopSignal } = options
+    this.#accounts = createAccountsClient(nodes, () => account, stopSignal)
     this.#transfers = new FileTransfers({
       ...options,
+      accounts: this.#accounts,
       onProgress,
       write: (fn) => this.#write(fn),
       onReady: (chat) => this.flushChat(chat),
     })
-    const { account, nodes, broadcast, stopSignal } = options
     const store = this.#fencedStore
     const historyContext = { account, broadcast, store }
     const media = new MediaClient(account, nodes, stopSignal, onProgress)
@@ -131,7 +136,10 @@ export class Reconnector {
       (await import('./history/index.js')).step(historyContext, media)
     this.#history = new StepRunner('a history transfer', historyStep, stopSignal)
     const stallCheck = setInterval(() => this.scheduleHistory(), STALL_CHECK_INTERVAL_MS)
-    const context = { store, accounts: createAccountsClient(nodes, () => account, stopSignal) }
+    const loadKeyring = account.isEncrypted
+      ? async () => (await options.encryptor()).createKeyring()
+      : undefined
+    const context = { store, accounts: this.#accounts, loadKeyring }
     const syncStep = async (): Promise<boolean> => {
       if (this.#state.type !== 'online') return false
       if (!(await fetchAccount(context))) return sendStates(context)
@@ -230,14 +238,22 @@ export class Reconnector {
     const timeoutMs = this.#connectTimeoutMs
     const mustProbe = typeof document !== 'undefined' && this.#failures >= PROBE_AFTER_FAILURES
     if (mustProbe && !(await isReachable(this.#nodes[0] ?? '', timeoutMs))) return undefined
-    const cursor = await store.read((tx) => getMetadata(tx, 'cursor'))
-    const seqsBeforeGaps = await store.read((tx) => getMetadata(tx, 'seqsBeforeGaps'))
+    const encryptor = account.isEncrypted ? await this.#options.encryptor() : undefined
+    const [cursor, seqsBeforeGaps, unreadable] = await store.read((tx) =>
+      Promise.all([
+        getMetadata(tx, 'cursor'),
+        getMetadata(tx, 'seqsBeforeGaps'),
+        getMetadata(tx, 'unreadable'),
+      ]),
+    )
     if (stopSignal.aborted) return undefined
     this.#connection = new Connection(
       connect(`${this.#nodes[0]?.replace(/^http/, 'ws')}/session`),
       {
         store: this.#fencedStore,
-        login: { ...account, cursor, seqsBeforeGaps, epoch: this.#epoch },
+        login: { ...account, cursor, seqsBeforeGaps, unreadable, epoch: this.#epoch },
+        accounts: this.#accounts,
+        encryptor,
         broadcast,
         handshakeTimeoutMs: timeoutMs,
         onHandshakeTimeout: () => {

@@ -118,6 +118,8 @@ async function runLeader(
     store,
     account,
     nodes,
+    accounts: undefined as never,
+    encryptor: () => Promise.reject(new Error('these files are not encrypted')),
     broadcast: () => {},
     stopSignal: controller.signal,
     write: (fn) => store.write(fn),

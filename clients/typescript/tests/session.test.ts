@@ -83,11 +83,11 @@ test('the send time is stored before a message is sent, and later messages wait 
   const { sentAtMs: _, ...newMessage } = message(1)
   const effects = session.send([newMessage], NOW + 10)
   assert.deepEqual(ids(effects), [])
-  const storeEffect = effects.find((effect) => effect.type === 'store-send-times')
+  const storeEffect = effects.find((effect) => effect.type === 'prepare')
   assert.ok(storeEffect)
   assert.equal(storeEffect.messages[0]?.sentAtMs, 7_010)
   assert.deepEqual(ids(session.send([message(2)], NOW + 10)), [])
-  assert.deepEqual(ids(session.handleSendTimesStored(BOB, storeEffect.messages, NOW + 10)), [
+  assert.deepEqual(ids(session.handlePrepared(BOB, storeEffect.messages, NOW + 10)), [
     'm1@1:1',
     'm2@1:2',
   ])

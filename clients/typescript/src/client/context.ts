@@ -20,6 +20,7 @@ import {
   type WriteTransaction,
 } from '../core/store.js'
 import type { Account, ConnectionState, RoostEvent } from '../core/types.js'
+import type { Encryptor } from '../encryption/index.js'
 import { Code } from '../gen/roost/v1/messaging_pb.js'
 import { Reconnector } from '../reconnect.js'
 import { StepRunner } from '../step_runner.js'
@@ -49,6 +50,16 @@ export interface RoostOptions {
   connect?: (url: string) => WebSocket
   /** Set this in a service worker, so that its session never displaces a tab's session. */
   isBackground?: boolean
+  /**
+   * Whether an account that this device registers is encrypted end to end. It defaults to true for
+   * `signUp`, unless the server keeps history, and to false for `signInWithToken`.
+   */
+  encryption?: boolean
+  /**
+   * Returns the content of the package's `encryption.wasm`, when it is first needed. The package's
+   * `open` reads it from next to the SDK's code.
+   */
+  loadEncryption?: () => Promise<BufferSource>
 }
 
 export class ClientContext {
@@ -65,6 +76,7 @@ export class ClientContext {
   #credentials?: Credentials
   #account?: Account
   #reconnector?: Reconnector
+  #encryptor?: Promise<Encryptor>
   #connection: ConnectionState = { type: 'connecting' }
   /** Aborted when the device signs in or out. */
   #accountChange = new AbortController()
@@ -113,6 +125,20 @@ export class ClientContext {
 
   get connection(): ConnectionState {
     return this.#credentials ? this.#connection : SIGNED_OUT
+  }
+
+  /** Loads the code for encryption, once. After a failure, the next call tries again. */
+  encryptor(): Promise<Encryptor> {
+    const load = async (): Promise<Encryptor> => {
+      const bytes = this.options.loadEncryption?.() ?? Promise.reject('no `loadEncryption` option')
+      const [code, wasm] = await Promise.all([import('../encryption/index.js'), bytes])
+      return code.load(wasm)
+    }
+    this.#encryptor ??= load().catch((cause) => {
+      this.#encryptor = undefined
+      throw new ServerError(Code.UNAVAILABLE, `cannot load encryption.wasm: ${cause}`, 0, true)
+    })
+    return this.#encryptor
   }
 
   subscribe(listener: (event: RoostEvent) => void): () => void {
@@ -207,6 +233,9 @@ export class ClientContext {
     return {
       account,
       accounts: this.accounts,
+      loadKeyring: account.isEncrypted
+        ? async () => (await this.encryptor()).createKeyring()
+        : undefined,
       store: {
         read: (fn) => this.store.read((tx) => check(tx).then(() => fn(tx))),
         write: (fn) => this.store.write((tx) => check(tx).then(() => fn(tx))),
@@ -261,6 +290,7 @@ export class ClientContext {
       isRemoved: isRemoved === true || this.#isRejected(),
       serverHistoryMs,
       canReport,
+      isEncrypted: credentials?.isEncrypted ?? false,
     }
     this.#setAccount(credentials && { user, device, deviceName, ...details }, isNewDevice)
     if (isNewDevice) this.#setConnection(this.#connection)
@@ -326,6 +356,7 @@ export class ClientContext {
           stopSignal,
           connect,
           isBackground,
+          encryptor: () => this.encryptor(),
           wipe: () => this.wipe(account),
           broadcast: (message) => this.broadcast(message),
         })

@@ -4,7 +4,7 @@ import { fetchGroup } from '../account_sync.js'
 import { InvalidError, NotSentYetError, ServerError } from '../core/errors.js'
 import { queueFetch } from '../core/fetches.js'
 import { storeGroup, storeMembership, toWireMember } from '../core/groups.js'
-import { isGroup } from '../core/ids.js'
+import { ENCRYPTED_GROUP_PREFIX, isGroup } from '../core/ids.js'
 import type { Group, GroupPatch, GroupReceipts, MessageKey } from '../core/types.js'
 import type { Group as WireGroup } from '../gen/roost/accounts/v1/accounts_pb.js'
 import { Code } from '../gen/roost/v1/messaging_pb.js'
@@ -17,11 +17,16 @@ export function createGroup(
   context: ClientContext,
   name: string,
   members: string[],
+  isEncrypted = context.account?.isEncrypted,
 ): Promise<Group> {
+  const prefix = isEncrypted ? ENCRYPTED_GROUP_PREFIX : 'group.'
   return context.request((login) =>
-    withRequestId(login, ['createGroup', name, [...members].sort()], async (id) =>
-      storeJoined(login, await login.accounts.createGroup({ group: `group.${id}`, name, members })),
-    ),
+    withRequestId(login, ['createGroup', prefix, name, [...members].sort()], async (id) => {
+      const [group, keyring] = [prefix + id, await login.loadKeyring?.()]
+      // Any member that the server adds to these is announced.
+      if (keyring) await login.store.write((tx) => keyring.applyMembers(tx, group, members))
+      return storeJoined(login, group, await login.accounts.createGroup({ group, name, members }))
+    }),
   )
 }
 
@@ -53,7 +58,7 @@ export async function createGroupInvite(context: ClientContext, group: string): 
 
 export function joinGroup(context: ClientContext, group: string, code: string): Promise<Group> {
   return context.request(async (login) =>
-    storeJoined(login, await login.accounts.joinGroup({ group, code })),
+    storeJoined(login, group, await login.accounts.joinGroup({ group, code })),
   )
 }
 
@@ -84,10 +89,14 @@ async function refresh(login: Login, id: string): Promise<void> {
   await fetchGroup(login, fetch)
 }
 
-function storeJoined({ store }: Login, group: WireGroup): Promise<Group> {
-  return store.write(async (tx) => {
+async function storeJoined(login: Login, id: string, response: WireGroup): Promise<Group> {
+  // The address says whether the group is encrypted, so the server must not choose it.
+  const group = { ...response, group: id }
+  const keyring = await login.loadKeyring?.()
+  return login.store.write(async (tx) => {
     await storeMembership(tx, group, Date.now())
     await storeGroup(tx, group, undefined, Date.now())
-    return new Views(tx).group(group.group)
+    await keyring?.applyMembers(tx, id)
+    return new Views(tx).group(id)
   })
 }

@@ -25,8 +25,9 @@ export async function requestPin(
   country: string,
 ): Promise<PinRequest> {
   const secret = randomBytes(32)
-  const { user, developmentPin } = await context.accounts.requestPin({ phone, secret, country })
-  return { user, secret, ...(developmentPin && { developmentPin }) }
+  const response = await context.accounts.requestPin({ phone, secret, country })
+  const { user, developmentPin, keepsHistory } = response
+  return { user, secret, keepsHistory, ...(developmentPin && { developmentPin }) }
 }
 
 export async function signUp(
@@ -38,8 +39,12 @@ export async function signUp(
 ): Promise<Account> {
   const key = await pendingDeviceKey(context, request.user)
   const deviceName = toDeviceName(name)
-  const { device } = await context.accounts.verifyPin({ ...request, pin, deviceName, key, lock })
-  return completeSignIn(context, { user: request.user, device, key, deviceName })
+  const { loadEncryption, encryption = loadEncryption && !request.keepsHistory } = context.options
+  const record = await deviceRecord(context, encryption)
+  const fields = { pin, deviceName, key, lock, record }
+  const { device } = await context.accounts.verifyPin({ ...request, ...fields })
+  const isEncrypted = record !== undefined
+  return completeSignIn(context, { user: request.user, device, key, deviceName, isEncrypted })
 }
 
 export async function linkDevice(
@@ -52,14 +57,14 @@ export async function linkDevice(
   const user = phone.replace(/\s/g, '')
   const key = await pendingDeviceKey(context, user)
   const deviceName = toDeviceName(name)
-  const { device, user: id } = await context.accounts.linkDevice({
-    user,
-    code,
-    deviceName,
-    key,
-    country,
-  })
-  return completeSignIn(context, { user: id || user, device, key, deviceName })
+  const { loadEncryption, encryption } = context.options
+  // An app that does not want encryption may lack the module.
+  const record = await deviceRecord(context, loadEncryption !== undefined).catch((error) =>
+    encryption === false ? undefined : Promise.reject(error),
+  )
+  const request = { user, code, deviceName, key, country, record }
+  const { device, user: id, isEncrypted } = await context.accounts.linkDevice(request)
+  return completeSignIn(context, { user: id || user, device, key, deviceName, isEncrypted })
 }
 
 export async function signInWithToken(
@@ -74,9 +79,11 @@ export async function signInWithToken(
   if (!(accountOrKey instanceof Uint8Array)) return loadAccount(context)
   const key = accountOrKey
   const deviceName = `${toDeviceName(name)}-${await deviceNameSuffix(key)}`
-  const response = await context.accounts.tokenLogin({ token, deviceName, key })
+  const record = await deviceRecord(context, context.options.encryption)
+  const response = await context.accounts.tokenLogin({ token, deviceName, key, record })
+  const { device, isEncrypted } = response
   if (response.user !== user) throw new InvalidError(WRONG_USER_MESSAGE)
-  return completeSignIn(context, { user, device: response.device, key, deviceName })
+  return completeSignIn(context, { user, device, key, deviceName, isEncrypted })
 }
 
 export async function signOut(context: ClientContext): Promise<boolean> {
@@ -147,6 +154,13 @@ async function pendingDeviceKey(
   })
 }
 
+/** Returns the record of a device that wants or has keys. They are stored before it is sent. */
+async function deviceRecord(context: ClientContext, isWanted = false) {
+  if (!isWanted && !context.credentials?.isEncrypted) return undefined
+  const keyring = (await context.encryptor()).createKeyring()
+  return context.store.write((tx) => keyring.record(tx))
+}
+
 async function completeSignIn(context: ClientContext, account: Credentials): Promise<Account> {
   const { store, options } = context
   await store.write(async (tx) => {
@@ -155,7 +169,9 @@ async function completeSignIn(context: ClientContext, account: Credentials): Pro
       throw new InvalidError(WRONG_USER_MESSAGE)
     if (previousAccount && !isSameDevice(previousAccount, account))
       await resetDeviceState(tx, previousAccount)
-    setMetadata(tx, 'account', account)
+    // An encrypted store stays so, whatever the server says.
+    const isEncrypted = account.isEncrypted || previousAccount?.isEncrypted
+    setMetadata(tx, 'account', { ...account, isEncrypted })
     setMetadata(tx, 'version', MIGRATIONS.length)
     tx.delete('metadata', 'pendingKey')
     setMetadata(tx, 'accountFetch', Math.random())

@@ -2,6 +2,7 @@
 
 import { toAppAddress } from '../app_ids.js'
 import { toListKey } from '../core/derived.js'
+import { encryptionOf, isQuoted } from '../core/encryption.js'
 import { rankOf } from '../core/fetches.js'
 import { excludedMembers, getOrCreateGroup } from '../core/groups.js'
 import { isAddress, isGroup, SYSTEM_CHAT } from '../core/ids.js'
@@ -10,6 +11,7 @@ import { isNameAmbiguous } from '../core/names.js'
 import { toSortKey } from '../core/order.js'
 import {
   type ChatRow,
+  type Credentials,
   type Fetch,
   getMetadata,
   type MessageRow,
@@ -33,7 +35,7 @@ export const withAddress = (id: string, name: string): string =>
 export class Views {
   /** The profiles, groups and avatars that were read, and are missing or outdated. */
   readonly wanted: Pick<Fetch, 'kind' | 'id'>[] = []
-  #me?: Promise<string>
+  #credentials?: Promise<Credentials | undefined>
 
   constructor(
     readonly tx: ReadTransaction,
@@ -65,6 +67,7 @@ export class Views {
       hasSentMessage: row.hasSentMessage ?? false,
       onlyAdminsPost: isGroup(id) && (await this.group(id)).onlyAdminsPost,
       excludedMembers: excludedMembers(row),
+      encryption: encryptionOf(await this.#account(), row),
     }
   }
 
@@ -135,6 +138,7 @@ export class Views {
       isEdited: row.isEdited ?? false,
       isUnread: row.isUnread ?? false,
       isImported: row.isImported ?? false,
+      isEncrypted: row.isEncrypted ?? false,
       reply: row.reply && (await this.#toQuote(row, row.reply)),
       reactions: row.reactions ?? {},
       messageRef: row.messageRef,
@@ -155,6 +159,7 @@ export class Views {
       author,
       localId,
       messageRef,
+      ...(reply.id !== undefined && { id: reply.id }),
       text: content && 'text' in content ? content.text : '',
       file: content?.type === 'file' ? content.file : undefined,
       isDeleted: localId !== undefined && (!content || content.type === 'deleted'),
@@ -163,14 +168,15 @@ export class Views {
 
   async #findQuoted(
     message: MessageRow,
-    { author, localId, messageRef }: NonNullable<MessageRow['reply']>,
+    { author, localId, messageRef, id }: NonNullable<MessageRow['reply']>,
   ): Promise<MessageRow | undefined> {
     if (localId !== undefined) return this.tx.get('messages', [message.chat, localId])
     const quoted =
       messageRef &&
       (await findReferenced(this.tx, message.chat, await this.#user(), { author, messageRef }))
     // A sender must not be able to quote a message that had not been written yet.
-    return quoted && toSortKey(quoted) < toSortKey(message) ? quoted : undefined
+    const isEarlier = quoted && toSortKey(quoted) < toSortKey(message)
+    return isEarlier && isQuoted(quoted, { author, id }, message.isEncrypted) ? quoted : undefined
   }
 
   async #want(kind: Fetch['kind'], id: string): Promise<void> {
@@ -178,8 +184,12 @@ export class Views {
       this.wanted.push({ kind, id })
   }
 
-  #user(): Promise<string> {
-    this.#me ??= getMetadata(this.tx, 'account').then((account) => account?.user ?? '')
-    return this.#me
+  async #user(): Promise<string> {
+    return (await this.#account())?.user ?? ''
+  }
+
+  #account(): Promise<Credentials | undefined> {
+    this.#credentials ??= getMetadata(this.tx, 'account')
+    return this.#credentials
   }
 }

@@ -1,9 +1,8 @@
 /**
  * Encoding and decoding of message bodies.
  *
- * This is the extension point for end-to-end encryption: every stored message reaches the session
- * through `toOutgoing`, and every body from another device is read by `meaningOf`. The session
- * treats bodies as opaque.
+ * Every stored message reaches the session through `toOutgoing`, and every body from another device
+ * is read by `meaningOf`. Both work on plaintext. The session treats bodies as opaque.
  */
 
 import {
@@ -51,6 +50,7 @@ export function toContent(body: Body): Content | undefined {
     case 'data':
       return undefined
     case 'redacted':
+    case 'undecryptable':
     case 'unsupported':
       return { type: body.type }
   }
@@ -97,6 +97,7 @@ export function toFileMessage(content: Extract<Content, { type: 'file' }>): File
     caption: content.text,
     durationMs: (content.file.durationMs ?? 0) >>> 0,
     waveform: content.file.waveform,
+    key: content.file.key,
   }
   return create(FileSchema, file)
 }
@@ -160,6 +161,7 @@ function toFileMetadata({
   height,
   durationMs,
   waveform,
+  key,
 }: File): FileMetadata {
   const file = {
     id,
@@ -170,6 +172,7 @@ function toFileMetadata({
     thumbnail: safeThumbnail(thumbnail),
     ...(durationMs > 0 && { durationMs }),
     ...(waveform.length > 0 && { waveform: copyBytes(waveform) }),
+    ...(key.length > 0 && { key: copyBytes(key) }),
     ...validDimensions(width, height),
   }
   // In a URL, these ids would resolve to a different path.

@@ -25,6 +25,7 @@ const ID_BYTES_MAX = 64
 const TYPE_BYTES_MAX = 128
 const LABEL_BYTES_MAX = 1_024
 const DIGEST_BYTES = 32
+const KEY_BYTES = 32
 const THUMBNAIL_BYTES_MAX = 64 << 10
 /** Maximum number of amplitudes in the waveform of a voice message. */
 export const WAVEFORM_LENGTH_MAX = 64
@@ -40,7 +41,7 @@ export type Body =
   | { type: 'text'; text: string }
   | { type: 'file'; file: File }
   | { type: 'custom'; custom: Custom }
-  | { type: 'data' | 'redacted' | 'unsupported' }
+  | { type: 'data' | 'redacted' | 'undecryptable' | 'unsupported' }
 
 /** The meaning of a message. A revision is a reaction, edit or deletion. */
 export type Meaning =
@@ -51,11 +52,15 @@ export type Meaning =
 /** Returns the meaning of a received message. An invalid one is `unsupported`. */
 export function meaningOf({ kind, body, relatesTo, isRedacted, isHidden }: Envelope): Meaning {
   try {
-    if (!isRedacted) return parseContent(kind, body, relatesTo)
+    if (!isRedacted && kind !== Kind.ENCRYPTED) return parseContent(kind, body, relatesTo)
     const meaning = parseContent(Kind.TEXT, new Uint8Array(), relatesTo)
     if (meaning.type === 'post' && kind !== Kind.DATA && !isHidden)
-      return { ...meaning, body: { type: 'redacted' } }
-    return relatesTo?.relation === Relation.DELETION ? meaning : { type: 'superseded' }
+      return isRedacted
+        ? { ...meaning, body: { type: 'redacted' } }
+        : { type: 'post', body: { type: 'undecryptable' } }
+    if (relatesTo?.relation !== Relation.DELETION) return { type: 'superseded' }
+    check(isRedacted, 'a deletion must not be encrypted')
+    return meaning
   } catch {
     // Throwing would abort the transaction, so the device would never get past this entry.
     return { type: 'post', body: { type: 'unsupported' } }
@@ -83,12 +88,14 @@ export function parseContent(kind: Kind, bytes: Uint8Array, reference?: Referenc
 
 /** Checks a file's metadata, makes its name safe, and drops implausible dimensions. */
 export function validateFile(file: File): File {
-  const { id, name, type, size, digest, thumbnail, waveform, width, height } = file
+  const { id, name, type, size, digest, key, thumbnail, waveform, width, height } = file
   check(byteLength(id) <= ID_BYTES_MAX, 'the file id is too long')
   check(byteLength(name) <= LABEL_BYTES_MAX, 'a file name must be at most 1,024 bytes')
   check(byteLength(type) <= TYPE_BYTES_MAX, 'a media type must be at most 128 bytes')
   check(size <= Number.MAX_SAFE_INTEGER, 'the file size is too large')
   check([0, DIGEST_BYTES].includes(digest.length), 'a digest must be a SHA-256')
+  const isKeyValid = key.length === 0 || (key.length === KEY_BYTES && size && digest.length)
+  check(isKeyValid, 'an encrypted file must have a 32-byte key, a size and a digest')
   check(thumbnail.length <= THUMBNAIL_BYTES_MAX, 'a thumbnail must be at most 64 KiB')
   check(waveform.length <= WAVEFORM_LENGTH_MAX, 'a waveform must have at most 64 amplitudes')
   const dimensions = { width: 0, height: 0, ...validDimensions(width, height) }

@@ -6,6 +6,7 @@
 
 import { StorageError } from './errors.js'
 import { isGroup, SYSTEM_CHAT } from './ids.js'
+import { newestFirst } from './messages.js'
 import { sameName, toTrustedName } from './names.js'
 import { inOrder, newestPlaced, placeAfter, toHex, toSortKey } from './order.js'
 import type {
@@ -161,6 +162,13 @@ class TrackedTransaction implements WriteTransaction {
     this.#messages.set(chat, (this.#messages.get(chat) ?? new Set<number>()).add(localId))
   }
 
+  /** Announcements of keys do not count, because they outlast a deletion on another device. */
+  async #hasMessages(chat: string): Promise<boolean> {
+    for await (const { content } of newestFirst(this, chat))
+      if (content.type !== 'keysChanged' || chat === SYSTEM_CHAT) return true
+    return false
+  }
+
   async #deriveChat(id: string): Promise<void> {
     const chat = await this.get('chats', id)
     if (!chat) return
@@ -168,8 +176,9 @@ class TrackedTransaction implements WriteTransaction {
     const [last] = await this.scan('messages', { ...inOrder(id), reverse: true, limit: 1 })
     const unread = await this.count('messages', unreadIn(id))
     const isMember = isGroup(id) && hasLeft === false
+    const hasMessages = last?.content.type === 'keysChanged' ? await this.#hasMessages(id) : last
     // A chat that was only cleared stays.
-    const isListed = last || draft || (state.deleted ? !state.deleted.isSet : isMember)
+    const isListed = hasMessages || draft || (state.deleted ? !state.deleted.isSet : isMember)
     const derived = {
       unread,
       lastLocalId: last?.localId,

@@ -25,3 +25,6 @@ export const isServiceAccount = (id: string): boolean =>
 /** Whether a text has the alphabet and length of a user or group id. */
 export const isAddress = (id: string): boolean =>
   /^(\+[1-9]\d{6,14}|[a-z][a-z0-9._-]{0,63})$/.test(id)
+
+/** The start of the address of every group that is encrypted end to end. */
+export const ENCRYPTED_GROUP_PREFIX = 'group.e2e.'

@@ -14,12 +14,21 @@ import {
   type Notice,
   NoticeSchema,
   type ReadNotice,
+  Relation,
   Status,
   type UndeliveredNotice,
 } from '../gen/roost/v1/messaging_pb.js'
 import { toContent, tryDecode } from './body.js'
 import { applyStates, changeState, hasCleared, inferAcceptance } from './chat_state.js'
 import { meaningOf } from './content.js'
+import {
+  canEncrypt,
+  type EntryKeyring,
+  fillPlaceholder,
+  isAuthentic,
+  isQuoted,
+  recordUnreadable,
+} from './encryption.js'
 import { fetchIfNew, observeAuthor } from './fetches.js'
 import { applyGroupNotice, recordLastRemoval, toGroupChange } from './groups.js'
 import { hasHistoryWork, isHistorySignal } from './history_state.js'
@@ -85,6 +94,7 @@ export async function applyEntries(
   account: Credentials,
   frame: Entries,
   nowMs: number,
+  keyring?: EntryKeyring,
 ): Promise<AppliedEntries> {
   const arrivals: MessageKey[] = []
   const readChats = new Set<string>()
@@ -105,7 +115,16 @@ export async function applyEntries(
     if (lastSeq <= alreadyStoredSeq || !envelope) continue
     const position = { incarnation, seq: lastSeq }
     const isHistory = seq <= frame.historySeq
-    await new EntryHandler(tx, account, envelope, position, nowMs, arrivals, isHistory).apply()
+    await new EntryHandler(
+      tx,
+      account,
+      envelope,
+      position,
+      nowMs,
+      arrivals,
+      isHistory,
+      keyring,
+    ).apply()
   }
   for (const range of frame.skipped) lastSeq = Math.max(lastSeq, Number(range.last))
   for (const gap of findGaps(frame, Math.max(oldCursor?.seq ?? 0, alreadyStoredSeq))) {
@@ -176,6 +195,7 @@ async function markContactsStale(tx: WriteTransaction, isJump: boolean): Promise
 class EntryHandler {
   readonly #isOwn: boolean
   readonly #timestampMs: number
+  readonly #isEncrypted: boolean
 
   constructor(
     private readonly tx: WriteTransaction,
@@ -186,8 +206,10 @@ class EntryHandler {
     private readonly arrivals: MessageKey[],
     /** Whether other devices had received the entry before this device was added. */
     private readonly isHistory: boolean,
+    private readonly keyring?: EntryKeyring,
   ) {
     this.#isOwn = envelope.from === account.user
+    this.#isEncrypted = envelope.kind === Kind.ENCRYPTED && !envelope.isRedacted
     // The sender controls the timestamp, so do not allow it to be in the future.
     this.#timestampMs = Math.min(Number(envelope.sentAtMs) || nowMs, nowMs)
   }
@@ -218,17 +240,29 @@ class EntryHandler {
   }
 
   async #handleMessage(chat: string, messageRef: Cursor): Promise<void> {
-    const by = this.envelope.isModeration ? MODERATOR : this.envelope.from
-    const meaning = meaningOf(this.envelope)
+    const canDecrypt = this.#isEncrypted && canEncrypt(this.account, chat)
+    const { plaintext, targetId } =
+      (canDecrypt && (await this.keyring?.decrypt(this.tx, chat, this.envelope))) || {}
+    if (this.#isEncrypted && !plaintext) {
+      // History was encrypted for the devices that the user had at the time.
+      if (this.isHistory) return
+      await recordUnreadable(this.tx, this.queuePosition)
+      if (await this.#needsEditPlaceholder(chat))
+        return this.#append(chat, messageRef, { type: 'undecryptable' }, undefined)
+    }
+    const by = this.envelope.isModeration && !plaintext ? MODERATOR : this.envelope.from
+    const meaning = meaningOf(plaintext ?? this.envelope)
     switch (meaning.type) {
       case 'post': {
         const content = toContent(meaning.body)
-        return content && this.#append(chat, messageRef, content, meaning.replyTo)
+        const replyTo = meaning.replyTo && { ...meaning.replyTo, id: targetId }
+        return content && this.#append(chat, messageRef, content, replyTo)
       }
       case 'revision': {
         const { target, text } = meaning
         const version = { seq: messageRef.seq, sentAtMs: Number(this.envelope.sentAtMs) }
-        const revision = { relation: target.relation, by, text, version }
+        const meant = plaintext && { target: { author: target.author, id: targetId } }
+        const revision = { relation: target.relation, by, text, version, ...meant }
         const { user } = this.account
         const ownerSinceMs = Number(this.envelope.ownerSinceMs)
         const message = ownerSinceMs ? await findReferenced(this.tx, chat, user, target) : undefined
@@ -239,6 +273,18 @@ class EntryHandler {
       case 'superseded':
         return
     }
+  }
+
+  /**
+   * Whether this unreadable entry is an edit, whose placeholder shows that a text is outdated. That
+   * is not needed if the target is itself a placeholder.
+   */
+  async #needsEditPlaceholder(chat: string): Promise<boolean> {
+    const { relatesTo, isHidden } = this.envelope
+    if (isHidden || relatesTo?.relation !== Relation.EDIT || !relatesTo.messageRef) return false
+    const edit = { author: relatesTo.author, messageRef: fromWire(relatesTo.messageRef) }
+    const target = await findReferenced(this.tx, chat, this.account.user, edit)
+    return target?.content.type !== 'undecryptable'
   }
 
   async #append(
@@ -256,14 +302,25 @@ class EntryHandler {
       device: envelope.device,
       id: envelope.id,
     }
+    // The server can make a sender resend an encrypted message at any time, and with another time.
+    const permanentKey = { ...dedupKey, sentAtMs: Number.MAX_SAFE_INTEGER }
     const findDuplicate = (key: typeof dedupKey) =>
       tx.get(
         'dedup',
         PRIMARY_KEYS.dedup.map((name) => key[name]),
       )
     const duplicate =
-      (await findDuplicate(dedupKey)) ?? (await findDuplicate({ ...dedupKey, device: 0 }))
-    if (duplicate) return this.#handleDuplicate(chat, duplicate.localId, content, messageRef)
+      (await findDuplicate(dedupKey)) ??
+      (await findDuplicate({ ...dedupKey, device: 0 })) ??
+      (this.#isEncrypted ? await findDuplicate(permanentKey) : undefined)
+    const remember = (localId: number): void => {
+      tx.put('dedup', { ...dedupKey, localId })
+      if (isAuthentic({ content, isEncrypted: this.#isEncrypted }))
+        tx.put('dedup', { ...permanentKey, localId })
+    }
+    const reply = relatesTo && (await this.#quote(id, relatesTo))
+    if (duplicate)
+      return this.#handleDuplicate(chat, duplicate.localId, { content, reply }, messageRef)
     const stored = await findReferenced(tx, id, this.account.user, {
       author: envelope.from,
       messageRef,
@@ -271,7 +328,7 @@ class EntryHandler {
     // An archive can overtake the copy of a message that another device has just sent. The
     // server's history includes what was sent from this store before it signed in again.
     if (stored?.id === envelope.id && (stored.isImported || this.#isOwn))
-      return tx.put('dedup', { ...dedupKey, localId: stored.localId })
+      return remember(stored.localId)
     if (!this.#isOwn) await this.#requireConsent(chat)
     const message: MessageRow = {
       ...this.#buildMessage(chat, envelope.from, content),
@@ -279,19 +336,13 @@ class EntryHandler {
       messageRef,
       sentAtMs: dedupKey.sentAtMs,
     }
-    tx.put('dedup', { ...dedupKey, localId: message.localId })
+    remember(message.localId)
     if (hasCleared(chat, message)) {
       tx.put('chats', chat)
       // The server keeps a file until every device has declined or downloaded it.
       return deleteFile(tx, message)
     }
-    if (relatesTo) {
-      const quotedMessage = await findReferenced(tx, id, this.account.user, relatesTo)
-      // Prefer the stored author, because the sender can name anyone in the reference.
-      message.reply = quotedMessage
-        ? { author: quotedMessage.author, localId: quotedMessage.localId }
-        : { author: relatesTo.author, messageRef: relatesTo.messageRef }
-    }
+    if (reply) message.reply = reply
     await (this.#isOwn ? this.#recordCopy : this.#recordIncoming).call(
       this,
       chat,
@@ -302,6 +353,17 @@ class EntryHandler {
     await maybeAutoDownload(tx, chat, message)
     appendMessage(tx, chat, message)
     await indexMessageRef(tx, message, messageRef)
+  }
+
+  async #quote(chat: string, relatesTo: RelatesTo): Promise<MessageRow['reply']> {
+    const { author, messageRef, id } = relatesTo
+    const quoted = await findReferenced(this.tx, chat, this.account.user, relatesTo)
+    // Prefer the stored author, because the sender can name anyone in the reference.
+    const reply =
+      quoted && isQuoted(quoted, relatesTo, this.#isEncrypted)
+        ? { author: quoted.author, localId: quoted.localId }
+        : { author, messageRef }
+    return id === undefined ? reply : { ...reply, id }
   }
 
   /** Records a message from another of the user's devices. The caller stores both arguments. */
@@ -346,7 +408,7 @@ class EntryHandler {
   async #handleDuplicate(
     chat: ChatRow,
     localId: number,
-    content: Content,
+    copy: Pick<MessageRow, 'content' | 'reply'>,
     messageRef: Cursor,
   ): Promise<void> {
     const { tx, queuePosition } = this
@@ -362,12 +424,19 @@ class EntryHandler {
     }
     // A message that was deleted locally stays deleted.
     if (storedMessage?.id !== this.envelope.id) return
+    const resent = { ...copy, isEncrypted: this.#isEncrypted }
+    // The server cannot move a message with a copy that it has made up. A deletion may still refer
+    // to that copy's ref.
+    const isGenuine = isAuthentic(resent) || !isAuthentic(storedMessage)
+    const filled = fillPlaceholder(storedMessage, resent)
     const message: MessageRow = {
-      ...storedMessage,
+      ...filled,
       messageRef,
       queuePosition,
-      order: toOrder(chat.id, messageRef, this.envelope.order),
-      content: await applyReupload(tx, storedMessage, content),
+      ...(isGenuine && {
+        order: toOrder(chat.id, messageRef, this.envelope.order),
+        content: await applyReupload(tx, filled, copy.content),
+      }),
     }
     if (this.#isOwn && storedMessage.messageRef?.seq !== messageRef.seq) {
       const status = storedMessage.status?.type === 'expired' ? undefined : storedMessage.status
@@ -417,7 +486,8 @@ class EntryHandler {
         return
       }
       case 'groupChanged':
-        return this.#handleGroupChange(notice.value)
+        await this.#handleGroupChange(notice.value)
+        return this.keyring?.applyMembers(this.tx, notice.value.group)
       case 'undelivered':
         return handleUndelivered(this.tx, notice.value)
       case 'read':
@@ -432,6 +502,8 @@ class EntryHandler {
         )
       case 'blockChanged':
         return updateProfile(this.tx, notice.value.user, { isBlocked: notice.value.blocked })
+      case 'keysChanged':
+        return this.keyring?.applyOwnKeys(this.tx, notice.value, this.queuePosition.seq)
       case 'serviceEvent':
       case undefined:
         return
@@ -500,12 +572,13 @@ class EntryHandler {
       queuePosition: this.queuePosition,
       order: messageRef && toOrder(chat.id, fromWire(messageRef), order),
       ...(this.isHistory && { isImported: true }),
+      ...(this.#isEncrypted && { isEncrypted: true }),
     }
   }
 }
 
 /** Stores a new message and its chat. */
-function appendMessage(tx: WriteTransaction, chat: ChatRow, message: MessageRow): void {
+export function appendMessage(tx: WriteTransaction, chat: ChatRow, message: MessageRow): void {
   tx.put('messages', message)
   // The sender controls the timestamp and must not be able to move the chat down the list.
   tx.put('chats', { ...chat, timestampMs: Math.max(chat.timestampMs, message.timestampMs) })

@@ -102,11 +102,11 @@ export async function getUnansweredRow(
 
 /** Returns the fields of an outbox row that refers to a message without a ref. */
 export function waitingFor(
-  { author, localId }: MessageRow,
+  { author, localId, id }: MessageRow,
   relation: Relation,
 ): Required<Pick<OutboxRow, 'relatesTo' | 'waitsFor'>> {
   const messageRef = { incarnation: 0, seq: 0 }
-  return { relatesTo: { relation, author, messageRef }, waitsFor: localId }
+  return { relatesTo: { relation, author, messageRef, id }, waitsFor: localId }
 }
 
 /** Makes sure that a message that has no ref yet does not stay with its recipients. */

@@ -1,6 +1,13 @@
 /** The outbox. A message is stored before it is sent, and its id never changes. */
 
-import { Code, Relation, type SendResponse, Status } from '../gen/roost/v1/messaging_pb.js'
+import { create } from '@bufbuild/protobuf'
+import {
+  Code,
+  Relation,
+  type SendResponse,
+  SendResponseSchema,
+  Status,
+} from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody, validateContent } from './body.js'
 import { acceptChat, hasCleared, scheduleClearing } from './chat_state.js'
 import { isEmoji } from './content.js'
@@ -8,7 +15,7 @@ import { DeviceRemovedError, InvalidError, NotSentYetError } from './errors.js'
 import { addFailure } from './failures.js'
 import { fetchIfNew } from './fetches.js'
 import { recordLastRemoval } from './groups.js'
-import { isAddress, isGroup } from './ids.js'
+import { ENCRYPTED_GROUP_PREFIX, isAddress, isGroup } from './ids.js'
 import { judgeFile } from './image_headers.js'
 import {
   deleteMessage,
@@ -22,7 +29,7 @@ import {
 import { toOrder } from './order.js'
 import { advanceStatus, enqueueStatusQuery, resolveStatus } from './receipts.js'
 import { rebase, revise, toRevision } from './revisions.js'
-import { fromWire, type OutgoingMessage } from './session.js'
+import { fromWire, type OutgoingMessage, type Sealed } from './session.js'
 import {
   type Credentials,
   getMetadata,
@@ -65,6 +72,8 @@ export async function enqueueMessage(
 ): Promise<MessageRow> {
   if (await getMetadata(tx, 'isRemoved')) throw new DeviceRemovedError()
   if (!isAddress(to)) throw new InvalidError('the chat is not the id of a user or group')
+  if (to.startsWith(ENCRYPTED_GROUP_PREFIX) && !account.isEncrypted)
+    throw new InvalidError('only an encrypted account can write to this group')
   const chat = await getOrCreateChat(tx, to)
   const localId = nextLocalId(chat, nowMs)
   if ('target' in draft) {
@@ -126,22 +135,45 @@ export async function enqueueResend(
   await deleteMessage(tx, chat, localId)
 }
 
+/** Encrypts one attempt of a row, and stores what the row must remember of it. */
+export type Sealer = (
+  row: OutboxRow,
+  isFirst: boolean,
+) => Promise<Sealed | 'waiting' | 'paused' | 'rejected'>
+
 /**
- * Stores the send times of messages. Returns the messages as the user has edited them in the
- * meantime, without the deleted ones.
+ * Stores the send times of one chat's messages, and encrypts them. Returns them as the user has
+ * edited them in the meantime, without the deleted ones. `isWaiting` is set if the rest must wait
+ * for the chat's keys or for the user.
  */
-export async function storeSendTimes(
+export async function prepareMessages(
   tx: WriteTransaction,
   messages: OutgoingMessage[],
-): Promise<OutgoingMessage[]> {
-  const remaining: OutgoingMessage[] = []
+  seal?: Sealer,
+): Promise<{ ready: OutgoingMessage[]; isWaiting: boolean }> {
+  const ready: OutgoingMessage[] = []
+  let isPaused = false
   for (const message of messages) {
-    const row = await tx.get('outbox', [message.to, message.localId])
-    if (row?.id !== message.id) continue
-    tx.put('outbox', { ...row, sentAtMs: message.sentAtMs })
-    remaining.push({ ...message, kind: row.kind, body: row.body })
+    // The user can delete a message without accepting a new device.
+    if (isPaused && message.needsSealing) continue
+    const stored = await tx.get('outbox', [message.to, message.localId])
+    if (stored?.id !== message.id) continue
+    const row = { ...stored, sentAtMs: message.sentAtMs }
+    const sealed = message.needsSealing ? await seal?.(row, !stored.sentAtMs) : undefined
+    if (sealed === 'waiting') return { ready, isWaiting: true }
+    if (sealed === 'paused') {
+      isPaused = true
+      continue
+    }
+    if (sealed === 'rejected') {
+      const rejection = { status: Status.REJECTED, error: { code: Code.FORBIDDEN } }
+      await applySendResponse(tx, row, create(SendResponseSchema, rejection), 0)
+      continue
+    }
+    tx.put('outbox', row)
+    ready.push({ ...message, kind: row.kind, body: row.body, sealed })
   }
-  return remaining
+  return { ready, isWaiting: isPaused }
 }
 
 /**
@@ -188,6 +220,7 @@ async function handleAcceptance(
       sentAtMs: row.sentAtMs,
       relatesTo: row.relatesTo,
       lastRemoval,
+      ...(row.epoch !== undefined && { epoch: row.epoch }),
     })
   const message = await tx.get('messages', [to, localId])
   if (!message || !messageRef) return
@@ -297,7 +330,7 @@ async function enqueueRevision(
   )
     throw new InvalidError('the message is older than this registration')
   if (original.content.type === 'deleted') throw new InvalidError('the message has been deleted')
-  const revision = { relation: RELATIONS[draft.type], by: user, text }
+  const revision = { relation: RELATIONS[draft.type], by: user, text, target: original }
   const revised = revise(original, revision, user)
   if (revised === original) throw new InvalidError('only its author can change this message')
   const status = messageRef || draft.type === 'reaction' ? undefined : original.status?.type
@@ -392,7 +425,7 @@ async function getReferenced(
   return message
 }
 
-function referenceTo(relation: Relation, { author, messageRef, isOwn }: MessageRow): RelatesTo {
-  if (messageRef) return { relation, author, messageRef }
+function referenceTo(relation: Relation, { author, messageRef, id, isOwn }: MessageRow): RelatesTo {
+  if (messageRef) return { relation, author, messageRef, id }
   throw isOwn ? new NotSentYetError() : new InvalidError('a notice cannot be referred to')
 }

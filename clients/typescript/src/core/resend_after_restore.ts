@@ -9,6 +9,7 @@
 
 import { Kind, Relation, type Welcome } from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody } from './body.js'
+import { confirmUnreadable, isTarget } from './encryption.js'
 import { excludedMembers } from './groups.js'
 import { isGroup } from './ids.js'
 import { storeCursor } from './inbox.js'
@@ -53,7 +54,11 @@ export async function applyWelcome(
     setMetadata(tx, 'serverHistoryMs', historyMs)
   if (welcome.acceptsReports !== ((await getMetadata(tx, 'acceptsReports')) ?? false))
     setMetadata(tx, 'acceptsReports', welcome.acceptsReports)
-  if (welcome.cursor) await forgetUnreadIfMissed(tx, fromWire(welcome.cursor))
+  if (welcome.cursor) {
+    const committed = fromWire(welcome.cursor)
+    await forgetUnreadIfMissed(tx, committed)
+    await confirmUnreadable(tx, committed, welcome.rewindTo && Number(welcome.rewindTo.seq))
+  }
   if (!(await getMetadata(tx, 'firstSessionMs')))
     setMetadata(tx, 'firstSessionMs', Number(welcome.serverTimeMs))
   const ownerSinceMs = Number(welcome.ownerSinceMs)
@@ -184,9 +189,8 @@ async function pruneExpired(
       PRIMARY_KEYS.accepted.map((name) => row[name]),
     )
   }
-  for (const row of await tx.scan('dedup', {
-    last: [Number(serverTimeMs - dedupWindowMs - ttlMaxMs)],
-  })) {
+  const last = [Number(serverTimeMs - dedupWindowMs - ttlMaxMs)]
+  for (const row of await tx.scan('dedup', { last })) {
     tx.delete(
       'dedup',
       PRIMARY_KEYS.dedup.map((name) => row[name]),
@@ -243,9 +247,11 @@ async function currentContent(
   }
   if (relatesTo.relation === Relation.DELETION) return { type: 'text', text: '' }
   const target = await findReferenced(tx, to, me, relatesTo)
-  const { content, reactions } = target
-    ? await getConfirmed(tx, target)
-    : ({} as Partial<MessageRow>)
+  // The server assigns refs, and must not choose which text is resent.
+  const { content, reactions } =
+    target && isTarget(target, relatesTo)
+      ? await getConfirmed(tx, target)
+      : ({} as Partial<MessageRow>)
   if (!content || !('text' in content)) return undefined
   return {
     type: 'text',

@@ -8,6 +8,7 @@
 import { getTextEncoding } from '@bufbuild/protobuf/wire'
 import { Relation } from '../gen/roost/v1/messaging_pb.js'
 import { isEmoji } from './content.js'
+import { isTarget } from './encryption.js'
 import { isGroup } from './ids.js'
 import {
   getMetadata,
@@ -32,7 +33,7 @@ export const JUMP_SEQS_MIN = 2 ** 31
  */
 export function revise(
   original: MessageRow,
-  { relation, by, text, version }: Revision,
+  { relation, by, text, version, target }: Revision,
   me: string,
 ): MessageRow {
   const { content, author, chat, versions } = original
@@ -42,10 +43,12 @@ export function revise(
     const deleted = { type: 'deleted', isBySelf: by === me } as const
     return { ...original, content: deleted, reactions: undefined, reply: undefined }
   }
+  // The server could have written a revision that is not encrypted.
+  if (target?.id === undefined ? original.isEncrypted : !isTarget(original, target)) return original
   const key = relation === Relation.REACTION ? by : ''
   const last = versions?.[key]
   // A response, an archive and the copies from other devices can overtake each other.
-  if (version && last && !isNewer(chat, version, last)) return original
+  if (version && last && !isNewer(original, version, last)) return original
   const message = version ? { ...original, versions: { ...versions, [key]: version } } : original
   if (relation === Relation.REACTION && isEmoji(text)) {
     const { [by]: _, ...others } = message.reactions ?? {}
@@ -109,15 +112,17 @@ export function toRevision(row: OutboxRow, by: string, seq?: number): Revision {
   return {
     relation: row.relatesTo?.relation ?? Relation.UNSPECIFIED,
     by,
+    target: row.relatesTo,
     text: getTextEncoding().decodeUtf8(row.body),
     version: seq === undefined ? undefined : { seq, sentAtMs: row.sentAtMs ?? 0 },
   }
 }
 
-function isNewer(chat: string, version: Version, last: Version): boolean {
-  // A group's seqs on different sides of a restore are not comparable.
+function isNewer({ chat, isEncrypted }: MessageRow, version: Version, last: Version): boolean {
+  // A group's seqs on different sides of a restore are not comparable, and only the times of
+  // encrypted revisions are authentic.
   const isComparable = !isGroup(chat) || Math.abs(version.seq - last.seq) < JUMP_SEQS_MIN
-  return isComparable || version.sentAtMs === last.sentAtMs
+  return (isComparable && !isEncrypted) || version.sentAtMs === last.sentAtMs
     ? version.seq > last.seq
     : version.sentAtMs > last.sentAtMs
 }

@@ -21,6 +21,7 @@ import {
   type Kind,
   type Receipts,
   type Reference,
+  type Send,
   type SendResponse,
   SendResponseSchema,
   type ServerFrame,
@@ -28,7 +29,11 @@ import {
   type Welcome,
   type Cursor as WireCursor,
 } from '../gen/roost/v1/messaging_pb.js'
+import type { Metadata } from './store.js'
 import type { Cursor } from './types.js'
+
+/** The fields of a `Send` that encryption sets. */
+export type Sealed = Partial<Pick<Send, 'kind' | 'body' | 'fileId' | 'wrappedKeys' | 'keysDigest'>>
 
 /** A message to be sent to the server. */
 export interface OutgoingMessage {
@@ -63,6 +68,9 @@ export interface OutgoingMessage {
   /** See `Send.after_order` and `Send.original_order`. */
   afterOrder?: number
   originalOrder?: number
+  /** Whether each attempt must be prepared, which sets `sealed`. */
+  needsSealing?: boolean
+  sealed?: Sealed
 }
 
 /** Credentials and stored state of the device that opens the session. */
@@ -73,6 +81,7 @@ export interface SessionParams {
   cursor?: Cursor
   /** See `Metadata.seqsBeforeGaps`. */
   seqsBeforeGaps?: number[]
+  unreadable?: Metadata['unreadable']
   /** The epoch of this client's first session. */
   epoch?: Epoch
 }
@@ -80,8 +89,10 @@ export interface SessionParams {
 /** An action for the session's caller to perform. */
 export type Effect =
   | { type: 'write'; frame: ClientFrame }
-  /** Store the send times of these messages, then call `handleSendTimesStored`. */
-  | { type: 'store-send-times'; to: string; messages: OutgoingMessage[] }
+  /** Store the send times of these messages and encrypt them, then call `handlePrepared`. */
+  | { type: 'prepare'; to: string; messages: OutgoingMessage[] }
+  /** The keys with which messages to this chat were encrypted are outdated. */
+  | { type: 'stale-keys'; to: string }
   | { type: 'opened'; welcome: Welcome }
   | { type: 'response'; message: OutgoingMessage; response: SendResponse }
   /** Store these entries, then call `acknowledge`. */
@@ -118,6 +129,9 @@ const BACKOFF_MS = { first: 250, max: 30_000 }
  */
 const CLOCK_AHEAD_MAX_MS = 60_000
 
+/** `IN_FLIGHT_MAX` of `roost-encryption`. */
+const SEALED_IN_FLIGHT_MAX = 32
+
 /** Send queue for one recipient. */
 class SendQueue {
   unsent: OutgoingMessage[] = []
@@ -129,8 +143,8 @@ class SendQueue {
    * sent until their responses have arrived.
    */
   isPaused = false
-  /** Set while send times are being stored. Later messages wait. */
-  isStoringSendTimes = false
+  /** Set while messages are being prepared. Later messages wait. */
+  isPreparing = false
   /** End of the current backoff, or 0 if there is none. */
   resumesAtMs = 0
   /** Number of consecutive backoffs. */
@@ -167,7 +181,7 @@ export class Session {
 
   /** Returns the first frame of the session. */
   hello(): Effect {
-    const { user, device, key, cursor, seqsBeforeGaps = [], epoch } = this.#params
+    const { user, device, key, cursor, seqsBeforeGaps = [], unreadable, epoch } = this.#params
     const receivedSeqs = cursor ? [cursor.seq, ...seqsBeforeGaps].map(BigInt) : []
     return write({
       case: 'hello',
@@ -179,6 +193,7 @@ export class Session {
         attach: {
           cursor: cursor && toWire(cursor),
           receivedSeqs,
+          unreadable: toRanges(unreadable),
           client: epoch,
           onFirstFrame: true,
           windowBytes: WINDOW_BYTES,
@@ -194,17 +209,23 @@ export class Session {
   }
 
   /**
-   * Resumes sending to `to` once the send times are stored. `messages` omits any that were deleted
+   * Resumes sending to `to` once its messages are prepared. `messages` omits any that were deleted
    * in the meantime.
    */
-  handleSendTimesStored(to: string, messages: OutgoingMessage[], nowMs: number): Effect[] {
-    this.#queueFor(to).isStoringSendTimes = false
+  handlePrepared(to: string, messages: OutgoingMessage[], nowMs: number): Effect[] {
+    this.#queueFor(to).isPreparing = false
     return this.send(messages, nowMs)
   }
 
+  /** Removes and returns the messages to `to` that have not been sent. */
+  takeUnsent(to: string): OutgoingMessage[] {
+    return this.#queueFor(to).unsent.splice(0)
+  }
+
   /** Acknowledges that everything up to `cursor` is stored. */
-  acknowledge(cursor: Cursor): Effect {
-    return write({ case: 'ack', value: create(AckSchema, { cursor: toWire(cursor) }) })
+  acknowledge(cursor: Cursor, unreadable?: Metadata['unreadable']): Effect {
+    const ack = { cursor: toWire(cursor), unreadable: toRanges(unreadable) }
+    return write({ case: 'ack', value: create(AckSchema, ack) })
   }
 
   /** Acknowledges that all receipts up to `revision` are stored. */
@@ -241,7 +262,7 @@ export class Session {
     this.#pingedAtMs = undefined
     switch (frame.case) {
       case 'welcome':
-        return this.#handleWelcome(frame.value, nowMs)
+        return this.#welcome ? [{ type: 'ended' }] : this.#handleWelcome(frame.value, nowMs)
       case 'send':
         return this.#handleSendResponse(frame.value, nowMs)
       case 'entries':
@@ -333,7 +354,9 @@ export class Session {
     this.#inFlightCount -= 1
     const effects: Effect[] = []
     if (response.status === Status.REJECTED && response.error?.retryable) {
-      this.#requeue(queue, response, message, nowMs)
+      if (response.error.code === Code.STALE_KEYS)
+        effects.push({ type: 'stale-keys', to: message.to })
+      this.#requeue(queue, response, { ...message, sealed: undefined }, nowMs)
     } else {
       queue.rejections = 0
       effects.push({ type: 'response', message, response })
@@ -355,7 +378,11 @@ export class Session {
   ): void {
     if (!queue.isPaused) {
       queue.isPaused = true
-      const backoffMs = Math.min(BACKOFF_MS.first * 2 ** queue.rejections, BACKOFF_MS.max)
+      // The first rejection for outdated keys is routine, and needs no delay.
+      const backoffMs =
+        error?.code === Code.STALE_KEYS && queue.rejections === 0
+          ? 0
+          : Math.min(BACKOFF_MS.first * 2 ** queue.rejections, BACKOFF_MS.max)
       queue.rejections += 1
       queue.resumesAtMs = nowMs + Math.max(backoffMs, Number(error?.retryAfterMs ?? 0n))
     }
@@ -369,7 +396,7 @@ export class Session {
     const serverTimeMs = this.serverTimeMs(nowMs)
     return [...this.#queues.values()].flatMap((queue) => {
       if (nowMs >= queue.resumesAtMs) queue.resumesAtMs = 0
-      return queue.isPaused || queue.isStoringSendTimes || queue.resumesAtMs > 0
+      return queue.isPaused || queue.isPreparing || queue.resumesAtMs > 0
         ? []
         : this.#drain(queue, welcome, serverTimeMs)
     })
@@ -387,14 +414,18 @@ export class Session {
     while (this.#inFlightCount < inFlightMax && queue.inFlight.length < perRecipientMax) {
       const message = queue.unsent[0]
       if (!message) break
-      if (!hasValidSendTime(message)) {
-        queue.isStoringSendTimes = true
+      if (!hasValidSendTime(message) || (message.needsSealing && !message.sealed)) {
+        const count = queue.unsent.some(({ needsSealing }) => needsSealing)
+          ? SEALED_IN_FLIGHT_MAX - queue.inFlight.length
+          : perRecipientMax
+        if (count <= 0) break
+        queue.isPreparing = true
         const messages = queue.unsent
-          .splice(0, perRecipientMax)
+          .splice(0, count)
           .map((candidate) =>
             hasValidSendTime(candidate) ? candidate : { ...candidate, sentAtMs: serverTimeMs },
           )
-        return [...effects, { type: 'store-send-times', to: message.to, messages }]
+        return [...effects, { type: 'prepare', to: message.to, messages }]
       }
       queue.unsent.shift()
       effects.push(
@@ -426,6 +457,7 @@ export class Session {
         producerId: queue.producerId,
         position,
         sentAtMs: BigInt(sentAtMs),
+        ...message.sealed,
       },
     })
   }
@@ -453,6 +485,9 @@ export function covers(upTo: Cursor, position: Cursor): boolean {
 export function toWire({ incarnation, seq }: Cursor): WireCursor {
   return create(CursorSchema, { incarnation: BigInt(incarnation), seq: BigInt(seq) })
 }
+
+const toRanges = (ranges: Metadata['unreadable'] = []) =>
+  ranges.map(({ first, last }) => ({ first: BigInt(first), last: BigInt(last.seq) }))
 
 /**
  * Rejects an oversized message without sending it. The server closes the session on a frame that is

@@ -9,7 +9,7 @@
 import type { Relation } from '../gen/roost/v1/messaging_pb.js'
 import type { HistorySignalRow, HistoryTransferRow } from './history_rows.js'
 import type { OutgoingMessage } from './session.js'
-import type { Cursor, DeliveryStatus, Failure, Group, Message } from './types.js'
+import type { Cursor, DeliveryStatus, Encryption, Failure, Group, Message } from './types.js'
 
 /** The stored state of a chat; see `Chat`. */
 export interface ChatRow {
@@ -48,6 +48,8 @@ export interface ChatRow {
   incarnation?: number
   /** Sends up to this local id were written for an earlier incarnation. */
   recreatedAt?: number
+  /** The status that the keyring has last reported. */
+  encryption?: Encryption
   /** See `derived.ts`, which sets these fields when a transaction ends. */
   derived?: {
     unread: number
@@ -143,7 +145,7 @@ export interface MessageRow
    * The quoted message. Its content is not copied, so deleting it also removes the quote. If it was
    * not on this device when the reply was stored, `messageRef` is set instead of `localId`.
    */
-  reply?: { author: string; localId?: number; messageRef?: Cursor }
+  reply?: { author: string; localId?: number; messageRef?: Cursor; id?: string }
   /** The version of each user's last reaction, and under the key `''`, of the last edit. */
   versions?: Record<string, Version>
   /** Like `sortKey`, this is derived; see `derived.ts`. It equals `sortKey` while `isUnread`. */
@@ -179,6 +181,8 @@ export interface RelatesTo {
   relation: Relation
   author: string
   messageRef: Cursor
+  /** The message's id. It is unset in a reference for which only the server vouches. */
+  id?: string
 }
 
 /** A reaction, edit or deletion. */
@@ -188,6 +192,8 @@ export interface Revision {
   text: string
   /** Unset until the server has accepted the revision. */
   version?: Version
+  /** The message that the sender has meant. */
+  target?: Pick<RelatesTo, 'author' | 'id'>
 }
 
 /**
@@ -216,6 +222,8 @@ export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
   isRevised?: boolean
   /** Whether another row's `waitsFor` refers to this one. */
   isAwaited?: boolean
+  /** If the last attempt was encrypted, identifies the devices that could read it. */
+  epoch?: number
 }
 
 /**
@@ -223,7 +231,10 @@ export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
  * from a backup. The content is not included.
  */
 export interface AcceptedMessage
-  extends Pick<OutboxRow, 'to' | 'localId' | 'id' | 'sentAtMs' | 'relatesTo' | 'lastRemoval'> {
+  extends Pick<
+    OutboxRow,
+    'to' | 'localId' | 'id' | 'sentAtMs' | 'relatesTo' | 'lastRemoval' | 'epoch'
+  > {
   /** When the response arrived, in milliseconds since the Unix epoch on the server's clock. */
   acceptedAtMs: number
 }
@@ -249,6 +260,15 @@ export interface Credentials {
   /** The device's secret key. */
   key: Uint8Array
   deviceName: string
+  /** Whether the account is encrypted. Once it is, it stays so until the device signs out. */
+  isEncrypted?: boolean
+}
+
+/** A row of `roost-encryption`. It contains private keys. */
+export interface KeyringRow {
+  chat: string
+  name: string
+  data: string
 }
 
 /** The values in the `metadata` table, keyed by name. */
@@ -266,6 +286,8 @@ export interface Metadata {
    * stored.
    */
   previousCursor: Cursor
+  /** The ranges for `Ack.unreadable`. */
+  unreadable: { first: number; last: Cursor }[]
   /** Set once the server reports that this device was removed from its account. */
   isRemoved: true
   /**
@@ -390,6 +412,7 @@ export interface Tables {
   fileChunks: FileChunk
   historySignals: HistorySignalRow
   historyTransfers: HistoryTransferRow
+  keyring: KeyringRow
 }
 
 export type Table = keyof Tables
@@ -415,6 +438,7 @@ export const PRIMARY_KEYS = {
   fileChunks: ['chat', 'localId', 'offset'],
   historySignals: 'seq',
   historyTransfers: 'id',
+  keyring: ['chat', 'name'],
 } as const satisfies Record<Table, string | string[]>
 
 /** Secondary indexes. As in IndexedDB, an index omits the rows that lack one of its fields. */

@@ -18,6 +18,8 @@ export interface Account {
   serverHistoryMs: number
   /** Whether the server accepts reports, as of the last session. */
   canReport: boolean
+  /** Whether the account's chats with other encrypted accounts are encrypted end to end. */
+  isEncrypted: boolean
 }
 
 /** A PIN that was sent to a phone number. */
@@ -28,6 +30,8 @@ export interface PinRequest {
   secret: Uint8Array
   /** The PIN itself, if the server is a development cluster started with `roost dev`. */
   developmentPin?: string
+  /** Whether the server retains delivered messages, which turns encryption off by default. */
+  keepsHistory?: boolean
 }
 
 /** A single-use invitation for another device. */
@@ -218,6 +222,39 @@ export interface Chat {
    * member, this device's messages to the group are rejected with `FORBIDDEN`.
    */
   excludedMembers: string[]
+  /** Whether new messages are encrypted end to end. Always show it. */
+  encryption: Encryption
+}
+
+/**
+ * Whether a chat is encrypted end to end.
+ *
+ * - `unknown`: this device has not looked up the recipient yet; see `getEncryption`.
+ * - `off`: the server can read new messages.
+ * - `on`: only the participants' devices can read new messages.
+ * - `newKey`: a verified participant, or this user, has a new device.
+ * - `downgraded`: the recipient's account is no longer encrypted.
+ *
+ * In the last two states, sending is paused until `approveEncryptionChange`.
+ */
+export type Encryption = 'unknown' | 'off' | 'on' | 'newKey' | 'downgraded'
+
+/**
+ * A change to who can read a chat: the user has a device with a new key, can read the group although
+ * no notice has added them, or has an account that has become or is no longer encrypted.
+ */
+export type KeyChange = 'newDevice' | 'newMember' | 'enabled' | 'disabled'
+
+/** The number that two users compare to make sure that nobody else can read their chats. */
+export interface SafetyNumber {
+  /** 60 digits, which are the same for both users. Show them in groups of 5, and as a QR code. */
+  digits: string
+  /** Whether the user has confirmed the number on this device, and no device was added since. */
+  isVerified: boolean
+  /** Number of the other user's devices that it covers. Show it, so that they can check it. */
+  deviceCount: number
+  /** Number of this user's devices that it covers. */
+  ownDeviceCount: number
 }
 
 /** Changes to a chat. All but the draft reach the user's other devices. */
@@ -260,12 +297,17 @@ export interface Message extends MessageKey {
   status?: DeliveryStatus
   /** Whether the message may have expired unnoticed, because this device missed receipts. */
   isStatusUnknown: boolean
-  /** Group members who did not get the message because their queues were full. */
+  /** Group members whose queues were full, or who could not decrypt the message. */
   notDeliveredTo: string[]
   isEdited: boolean
   isUnread: boolean
   /** Whether the message is history, for which the app should not alert the user. */
   isImported: boolean
+  /**
+   * Whether the message was encrypted end to end. In an encrypted chat, mark a message that was not,
+   * because the server could have written it. It is false while the message is queued.
+   */
+  isEncrypted: boolean
   /** The message that this one replies to. */
   reply?: Quote
   /** Emoji by user id. */
@@ -304,6 +346,13 @@ export type Content =
   | { type: 'redacted' }
   /** A message that is invalid, or that only a newer client can display. */
   | { type: 'unsupported' }
+  /**
+   * An encrypted message that this device cannot read, usually because it was sent before this
+   * device was added. Unless another device has read it, its sender sees that it was not delivered.
+   */
+  | { type: 'undecryptable' }
+  /** The keys of the message's author have changed. Only this device has the message. */
+  | { type: 'keysChanged'; change: KeyChange }
   /** The message's author has changed the group. The optional fields are set if they changed. */
   | {
       type: 'groupChanged'
@@ -334,7 +383,8 @@ export type AccountChange =
 
 /**
  * The progress of an outgoing message: `queued` (stored on this device), `accepted` (fsynced on a
- * majority of replicas), then `delivered` and `read`, or `expired`. It never moves backward.
+ * majority of replicas), then `delivered` and `read`, or `expired` if it was not delivered in time or
+ * could not be decrypted. It never moves backward.
  */
 export type DeliveryStatus =
   | { type: 'queued' | 'accepted' | 'delivered' | 'read' | 'expired' }
@@ -369,6 +419,8 @@ export interface FileMetadata {
   durationMs?: number
   /** Set for a voice message: up to 64 amplitudes from 0 to 255. */
   waveform?: Uint8Array
+  /** The key with which the content is encrypted on the server. */
+  key?: Uint8Array
   /** Whether the content is on this device. */
   isDownloaded?: boolean
   /** Whether the server no longer has the file. */
@@ -392,6 +444,8 @@ export interface Quote {
   /** Its local id, if it is or was on this device. */
   localId?: number
   messageRef?: Cursor
+  /** Its id, if the reply was encrypted and has named it. */
+  id?: string
   /** Its text or caption. */
   text: string
   file?: FileMetadata

@@ -95,6 +95,7 @@ async function toArchivedChat(tx: ReadTransaction, chat: ChatRow): Promise<Archi
   // `create` copies only the fields of the schema, so the draft is not included.
   return create(ChatSchema, {
     ...chat,
+    isEncrypted: !['unknown', 'off'].includes(chat.encryption ?? 'unknown'),
     name,
     state: toWireState(chat),
     timestampMs: BigInt(chat.timestampMs),

@@ -4,6 +4,7 @@
  */
 
 import { changeState, fromWireState, hasCleared } from '../core/chat_state.js'
+import { fillPlaceholder } from '../core/encryption.js'
 import { fetchIfNew } from '../core/fetches.js'
 import { isAddress, isGroup } from '../core/ids.js'
 import { getOrCreateChat, messageRefKey, nextLocalId, sideOf } from '../core/messages.js'
@@ -70,6 +71,7 @@ async function mergeSettings(
   if (isGroup(chat.id) && chat.hasLeft === undefined) setMetadata(tx, 'accountFetch', Math.random())
   if (isGroup(chat.id)) chat.hasLeft ??= archived.hasLeft
   chat.addedBy ??= archived.addedBy || undefined
+  if (archived.isEncrypted && (chat.encryption ?? 'off') === 'off') chat.encryption = 'on'
   chat.hasSentMessage ||= archived.hasSentMessage
   // An empty chat does not show that the user has accepted anything.
   if (archived.isMessageRequest) chat.isMessageRequest ??= true
@@ -194,7 +196,10 @@ class ChatImporter {
   }
 
   /** Applies the changes that are certain to be newer than this device's copy. */
-  async #update(stored: MessageRow, archived: MessageRow): Promise<number> {
+  async #update(old: MessageRow, archived: MessageRow): Promise<number> {
+    const stored = fillPlaceholder(old, archived)
+    if (stored !== old) this.tx.put('messages', stored)
+    const target = archived.isEncrypted ? { author: archived.author, id: archived.id } : undefined
     const { chat, localId, author } = stored
     const { content, status, reactions, versions = {} } = archived
     if (stored.status && (status?.type === 'delivered' || status?.type === 'read')) {
@@ -203,7 +208,7 @@ class ChatImporter {
         this.tx.put('messages', { ...stored, status: newStatus, isStatusUnknown: undefined })
     }
     const apply = (relation: Relation, by: string, text: string, version?: Version) =>
-      rebase(this.tx, chat, localId, { relation, by, text, version })
+      rebase(this.tx, chat, localId, { relation, by, text, version, target })
     if (content.type === 'deleted') await apply(Relation.DELETION, author, '')
     for (const [key, version] of Object.entries(versions)) {
       if (key) await apply(Relation.REACTION, key, reactions?.[key] ?? '', version)

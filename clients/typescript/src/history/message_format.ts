@@ -33,9 +33,11 @@ export async function toArchived(
   const { id, author, chat, reply, status, queuePosition, isEdited, reactions } = message
   const messageRef = message.messageRef ?? message.noticeRef
   if (!messageRef || !message.order) return undefined
+  // An archive lacks the id with which an encrypted reply checks its target.
+  const uncheckedRef = reply?.id === undefined ? reply?.messageRef : undefined
   const quotedRef =
     reply?.localId === undefined
-      ? reply?.messageRef
+      ? uncheckedRef
       : (await tx.get('messages', [chat, reply.localId]))?.messageRef
   return create(MessageSchema, {
     id,
@@ -55,6 +57,7 @@ export async function toArchived(
     isStatusUnknown: message.isStatusUnknown,
     notDeliveredTo: message.notDeliveredTo,
     isEdited,
+    isEncrypted: message.isEncrypted,
     reactions,
     reply: reply && {
       relation: Relation.REPLY,
@@ -90,6 +93,7 @@ export function fromArchived(
   if (message.isOwn) message.status = { type: RECEIPT_TYPES[archived.status] ?? 'accepted' }
   if (archived.isStatusUnknown) message.isStatusUnknown = true
   if (notDeliveredTo.length > 0) message.notDeliveredTo = notDeliveredTo
+  if (archived.isEncrypted) message.isEncrypted = true
   if (archived.isEdited) message.isEdited = true
   if (archived.sentAtMs) message.sentAtMs = Number(archived.sentAtMs)
   if (Object.keys(archived.versions).length > 0)
@@ -125,13 +129,15 @@ function toArchivedContent(content: Content): MessageInitShape<typeof MessageSch
     }
     case 'redacted':
     case 'unsupported':
+    case 'undecryptable':
+    case 'keysChanged':
     case 'gap':
     case 'accountChanged':
       return { case: undefined }
   }
 }
 
-function fromArchivedContent({ content }: ArchivedMessage): Content {
+function fromArchivedContent({ content, isEncrypted }: ArchivedMessage): Content {
   switch (content.case) {
     case 'text':
       return { type: 'text', text: content.value }
@@ -157,7 +163,7 @@ function fromArchivedContent({ content }: ArchivedMessage): Content {
       }
     }
     case undefined:
-      return { type: 'unsupported' }
+      return { type: isEncrypted ? 'undecryptable' : 'unsupported' }
   }
 }
 
