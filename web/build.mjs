@@ -1,5 +1,6 @@
-// Builds the SDK, the web app and the operator console. Run `node web/build.mjs OUTPUT-DIRECTORY`
-// in the repository root.
+// Builds the SDK, the web app and the operator console. Run
+// `node web/build.mjs OUTPUT-DIRECTORY [ENCRYPTION-MODULE]` in the repository root. Without the
+// WebAssembly module, which `cargo xtask web` builds, the app offers only unencrypted accounts.
 //
 // Nodes serve the SDK, so clients get the version that matches the cluster: `client.js` and
 // `roost-chat.js` for pages, and `roost-sdk-js-VERSION.tgz` for npm.
@@ -17,9 +18,15 @@ const APP = 'web/src/main.tsx'
 /** Size budget for the first visit: the page, the service worker and all precached files. */
 const FIRST_LOAD_BYTES_MAX = 200_000
 /** Chunks that are not precached, because few visits need them. */
-const ON_DEMAND = /^(history|qr_code|recorder|player|media_info|emoji_grid)-/
+const ON_DEMAND = /^(history|qr_code|recorder|player|media_info|emoji_grid|verify)-/
+/**
+ * The files for end-to-end encryption. They are loaded after the first paint, and precached because
+ * an encrypted account cannot connect without them.
+ */
+const ENCRYPTION = /^encryption[-.]/
+const ENCRYPTION_BYTES_MAX = 220_000
 
-const [, , outdir = 'node_modules/.chat'] = process.argv
+const [, , outdir = 'node_modules/.chat', wasm] = process.argv
 const binDirectory = join(import.meta.dirname, '../node_modules/.bin')
 const env = { ...process.env, PATH: `${binDirectory}:${process.env.PATH}` }
 const run = (command, args, cwd = '.') =>
@@ -30,7 +37,11 @@ for (const project of [`${SDK}/src/core`, SDK, 'web']) run('tsc', ['-p', project
 
 rmSync(outdir, { recursive: true, force: true })
 mkdirSync(outdir, { recursive: true })
-const define = { 'process.env.NODE_ENV': '"production"', IS_EMBEDDED: 'false' }
+const define = {
+  'process.env.NODE_ENV': '"production"',
+  IS_EMBEDDED: 'false',
+  HAS_ENCRYPTION: `${Boolean(wasm)}`,
+}
 const moduleOptions = {
   bundle: true,
   minify: true,
@@ -75,6 +86,12 @@ await build({
 })
 for (const file of ['index.html', 'dusk.svg', 'icon.svg', 'manifest.webmanifest'])
   cpSync(`web/${file}`, join(outdir, file))
+/** Puts the WebAssembly module next to the code in a directory, which loads it from there. */
+const addModule = (directory) =>
+  wasm
+    ? cpSync(wasm, `${directory}/encryption.wasm`)
+    : rmSync(`${directory}/encryption.wasm`, { force: true })
+for (const directory of [outdir, `${SDK}/src`]) addModule(directory)
 const appFiles = readdirSync(outdir)
 const onDemand = appFiles.filter((file) => ON_DEMAND.test(file))
 const precached = appFiles.filter((file) => !onDemand.includes(file))
@@ -99,9 +116,11 @@ await build({
   outdir,
   ...moduleOptions,
   format: 'iife',
+  inject: ['web/src/script_url.ts'],
 })
 rmSync(`${SDK}/dist`, { recursive: true, force: true })
 run('tsc', ['-p', 'tsconfig.dist.json'], SDK)
+addModule(`${SDK}/dist`)
 // Bundle these two modules with their dependencies, because they use only a few functions from
 // them.
 const modulesToBundle = [`${SDK}/dist/app_ids.js`, `${SDK}/dist/core/image_headers.js`]
@@ -128,17 +147,23 @@ const packOutput = execFileSync(
 cpSync(join(outdir, JSON.parse(packOutput)[0].filename), join(outdir, 'roost-sdk-js.tgz'))
 
 const firstLoadBytes = { br: 0, gz: 0 }
+const encryptionBytes = { br: 0, gz: 0 }
 for (const file of readdirSync(outdir).filter((file) => !file.endsWith('.tgz'))) {
   const content = readFileSync(join(outdir, file))
   const variants = { br: brotliCompressSync(content), gz: gzipSync(content, { level: 9 }) }
   for (const [extension, bytes] of Object.entries(variants)) {
     writeFileSync(join(outdir, `${file}.${extension}`), bytes)
-    if (precached.includes(file) || file === 'worker.js') firstLoadBytes[extension] += bytes.length
+    if (ENCRYPTION.test(file)) encryptionBytes[extension] += bytes.length
+    else if (precached.includes(file) || file === 'worker.js')
+      firstLoadBytes[extension] += bytes.length
   }
 }
 await buildConsole(join(outdir, 'operator-console'), moduleOptions)
 const [brotliKb, gzipKb] = Object.values(firstLoadBytes).map((bytes) => Math.round(bytes / 1000))
 console.log(`${outdir}: ${brotliKb} KB compressed on first load (${gzipKb} KB without Brotli)`)
+if (wasm) console.log(`encryption adds ${Math.round(encryptionBytes.br / 1000)} KB after that`)
+if (encryptionBytes.br > ENCRYPTION_BYTES_MAX)
+  throw new Error(`encryption must not exceed ${ENCRYPTION_BYTES_MAX / 1000} KB`)
 // The app requires HTTPS, over which all supported browsers accept Brotli.
 if (firstLoadBytes.br > FIRST_LOAD_BYTES_MAX)
   throw new Error(`the first load must not exceed ${FIRST_LOAD_BYTES_MAX / 1000} KB`)

@@ -27,6 +27,7 @@ export async function buildElement(outfile) {
   const define = {
     'process.env.NODE_ENV': '"production"',
     IS_EMBEDDED: 'true',
+    HAS_ENCRYPTION: 'true',
     STYLES: JSON.stringify(scopeToElement(outputFiles[0].text)),
     ICONS: JSON.stringify(`<svg width="0" height="0" aria-hidden="true">${symbols}</svg>`),
   }
@@ -35,6 +36,7 @@ export async function buildElement(outfile) {
     entryPoints: ['web/src/element/index.tsx'],
     outfile,
     format: 'iife',
+    inject: ['web/src/script_url.ts'],
     target: 'es2022',
     conditions: ['source'],
     define,

@@ -517,7 +517,15 @@ async function signInAgain() {
   await press('Continue')
   await waitForSelector('.chat-list')
   await navigate(`#chat/${BOB}`)
-  for (const text of ['After a reload', 'While you were away']) await waitForText(text)
+  // That message was encrypted only for the laptop.
+  for (const text of ['After a reload', 'Unreadable on this device']) await waitForText(text)
+  const missed = await until('the failure', async () =>
+    [await waitForBobMessage('While you were away')].find(
+      ({ status }) => status.type === 'expired',
+    ),
+  )
+  await bob.resend(missed)
+  await waitForText('While you were away')
   await sendText('Back again')
   await waitForBobMessage('Back again')
 }

@@ -1,12 +1,14 @@
-// Lets tests/integration/process/sdk_devices call the SDK: `node sdk_device.mjs STORE NODE
+// Lets tests/integration/process/sdk_devices call the SDK: `node sdk_device.mjs STORE NODE,...
 // [CREDENTIALS]`. Each line on stdin is `[name, ...arguments]`, where the name is one of `commands`
-// or a method of the SDK. It gets one line of JSON in return.
+// or a method of the SDK. It gets one line of JSON in return. `ROOST_ENCRYPTION` sets the option
+// `encryption`.
 
 import { readFile, writeFile } from 'node:fs/promises'
+import { basename } from 'node:path'
 import { createInterface } from 'node:readline'
 import { open, openSqlite } from 'roost-sdk-js/node'
 
-const [path, node, credentials] = process.argv.slice(2)
+const [path, nodes, credentials] = process.argv.slice(2)
 if (credentials) {
   const { user, device, device_name: deviceName, key } = JSON.parse(credentials)
   const account = { user, device, deviceName, key: Buffer.from(key, 'base64') }
@@ -14,7 +16,8 @@ if (credentials) {
   await store.write(async (tx) => tx.put('metadata', { name: 'account', value: account }))
   store.close()
 }
-const roost = await open(path, [node])
+const encryption = { true: true, false: false }[process.env.ROOST_ENCRYPTION]
+const roost = await open(path, nodes.split(','), { encryption })
 
 const events = []
 roost.subscribe((event) => events.push(event))
@@ -30,10 +33,11 @@ const commands = {
     pinRequest = await roost.requestPin(user)
   },
   signUp: (...parameters) => roost.signUp(pinRequest, ...parameters),
-  sendFile: (chat, text, bytes) => {
-    const content = new Blob([bytes], { type: 'application/zip' })
-    return roost.sendFile(chat, { name: 'file.zip', text, content })
+  sendFile: async (chat, file, text) => {
+    const content = new Blob([await readFile(file)], { type: 'application/zip' })
+    return roost.sendFile(chat, { name: basename(file), text, content })
   },
+  resend: async (chat, id) => roost.resend(await find(chat, id)),
   reply: async (chat, id, text) => roost.send(chat, text, await find(chat, id)),
   revise: async (chat, id, draft) => roost.send(chat, { ...draft, target: await find(chat, id) }),
   deleteLocally: async (chat, id) => roost.deleteLocally(await find(chat, id)),

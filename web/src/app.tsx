@@ -24,6 +24,7 @@ import { type Route, useRoute } from './routes'
 
 const Viewer = lazy(() => import('./conversation/image_viewer'))
 const TransferCard = onDemand(async () => (await import('./history')).TransferCard)
+const Verify = onDemand(async () => (await import('./panels/verify')).VerifyPanel)
 
 const PANELS = {
   history: onDemand(async () => (await import('./history')).HistoryPanel),
@@ -141,6 +142,12 @@ function detailsPanel(route: Route): ReactElement | false {
         chat={route.chat}
         localId={route.localId}
       />
+    )
+  if (route.type === 'verify')
+    return (
+      <Suspense>
+        <Verify key={route.chat} user={route.chat} scanned={route.digits} />
+      </Suspense>
     )
   if (route.type === 'info') return <ChatInfo key={route.chat} chat={route.chat} />
   return route.type === 'receipts' && <GroupReceipts chat={route.chat} localId={route.localId} />

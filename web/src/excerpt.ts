@@ -18,6 +18,7 @@ export function excerpt(text: string, lengthMax = PREVIEW_LENGTH_MAX): string {
 
 /** Returns a one-line preview of a message. */
 export function previewText(content: Content): string {
+  if (content.type === 'undecryptable') return strings.undecryptable
   const text = excerpt(getText(content))
   if (text || content.type !== 'file') return text
   return mediaKind(content.file) === 'voice' ? strings.voiceMessage : strings.photo

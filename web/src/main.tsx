@@ -18,7 +18,8 @@ if (!root) throw new Error('index.html has no #root')
 setDocumentLanguage()
 // Without persistent storage, the browser may evict the local data.
 navigator.storage?.persist?.().catch(console.warn)
-const roost = await open({ name: storageName('roost'), seedNode: baseUrl() }).catch(
+const encryption = HAS_ENCRYPTION ? undefined : false
+const roost = await open({ name: storageName('roost'), seedNode: baseUrl(), encryption }).catch(
   (error: unknown) => {
     createRoot(root).render(
       <p className="hint">{isSecureContext ? strings.storageBlocked : strings.httpsRequired}</p>,

@@ -3,9 +3,10 @@
  * worker in push_worker.ts when no tab is open.
  */
 
-import type { ChatNotification, Roost } from 'roost-sdk-js'
+import type { ChatNotification, Encryption, Roost } from 'roost-sdk-js'
 import { baseUrl } from './base_url'
 import { previewText } from './excerpt'
+import { isExposed } from './exposure'
 import { strings } from './i18n'
 import { storageKey, withStorage } from './web_storage'
 
@@ -47,6 +48,7 @@ const LOCK = 'roost-notifications'
 export async function reconcile(
   registration: ServiceWorkerRegistration,
   wanted: ChatNotification[],
+  roost?: Roost,
   isRequired = false,
 ): Promise<void> {
   await navigator.locks.request(LOCK, async () => {
@@ -58,7 +60,10 @@ export async function reconcile(
     let isOwed = isRequired && !wanted.some(({ isNew }) => isNew)
     for (const notification of wanted.toReversed()) {
       const { chat, isNew } = notification
-      const { title, body } = describe(notification)
+      const { title, body } = describe(
+        notification,
+        (await roost?.getChat(chat))?.encryption ?? 'off',
+      )
       const current = visible.find(({ tag }) => tag === chat)
       const isOutdated = current && (isOwed || current.title !== title || current.body !== body)
       if (!isNew && !isOutdated) continue
@@ -70,12 +75,18 @@ export async function reconcile(
   })
 }
 
-function describe(notification: ChatNotification): { title: string; body: string } {
+function describe(
+  notification: ChatNotification,
+  encryption: Encryption,
+): { title: string; body: string } {
   const { title, isGroup, messages } = notification
   // Anyone can give a group any name, so always show the author. A collapsed notification shows only
   // its first lines, so the newest message comes first.
   const lines = messages.map(
-    ({ authorName, message }) => (isGroup ? `${authorName}: ` : '') + previewText(message.content),
+    ({ authorName, message }) =>
+      (isExposed(message, encryption) ? `${strings.encryptionOff}: ` : '') +
+      (isGroup ? `${authorName}: ` : '') +
+      previewText(message.content),
   )
   return { title, body: lines.reverse().join('\n') }
 }
@@ -171,7 +182,7 @@ export function mirrorUnread(roost: Roost): void {
     dueAtMs = waiting
     clearTimeout(timer)
     if (waiting.size > 0) timer = setTimeout(schedule, Math.min(...waiting.values()) - nowMs)
-    await reconcile(registration, wanted)
+    await reconcile(registration, wanted, roost)
   }
   // Updates run one at a time, and all changes during one cause a single further update.
   let queue = Promise.resolve()

@@ -47,7 +47,12 @@ worker.addEventListener('push', (event) => event.waitUntil(withClient(handlePush
 async function handlePush(roost: Roost): Promise<void> {
   // Even if the sync fails, the notifications must not outlive the chats.
   const result = await roost.syncNotifications(SYNC_TIMEOUT_MS).catch(console.warn)
-  await reconcile(worker.registration, result?.notifications ?? [], roost.account !== undefined)
+  await reconcile(
+    worker.registration,
+    result?.notifications ?? [],
+    roost,
+    roost.account !== undefined,
+  )
   if (!roost.account) await worker.registration.unregister()
 }
 

@@ -11,6 +11,8 @@ export type Route =
    */
   | { type: 'chat'; chat: string; focusId?: number; match?: [number, number] }
   | { type: 'info'; chat: string }
+  /** `digits` is the safety number in a scanned QR code. */
+  | { type: 'verify'; chat: string; digits: string }
   | { type: 'panel'; panel: PanelName }
   | { type: 'signIn' }
   | { type: 'forward'; chat: string; localIds: number[] }
@@ -38,6 +40,7 @@ export const chatPath = (chat: string, focusId?: number): string =>
 export const searchResultPath = (chat: string, localId: number, match: [number, number]): string =>
   `${chatPath(chat, localId)}/${match.join('-')}`
 export const chatInfoPath = (chat: string): string => `#info/${encodeURIComponent(chat)}`
+export const verifyPath = (chat: string): string => `#verify/${encodeURIComponent(chat)}`
 export const forwardPath = (chat: string, localIds: number[]): string =>
   `#forward/${encodeURIComponent(chat)}/${localIds.join()}`
 export const receiptsPath = (chat: string, localId: number): string =>
@@ -159,6 +162,7 @@ function parseRoute(hash: string): Route {
     return { type: 'chat', chat: first, focusId: Number(second) || undefined, match }
   }
   if (name === 'info' && isChat) return { type: 'info', chat: first }
+  if (name === 'verify' && isChat) return { type: name, chat: first, digits: second }
   if (name === 'forward' && isChat && /^\d+(,\d+)*$/.test(second))
     return { type: name, chat: first, localIds: second.split(',').map(Number) }
   if ((name === 'receipts' || name === 'image') && isChat && /^\d+$/.test(second))

@@ -16,6 +16,7 @@ import { isSystemEvent, useSystemEventText } from '../conversation/system_events
 import { displayName, matchesQuery, shortName } from '../display_names'
 import { elementStrings } from '../element/strings'
 import { excerpt, previewText } from '../excerpt'
+import { isExposed } from '../exposure'
 import { useChat, useContacts, useProfile, useQuery, useRoost } from '../hooks'
 import { formatListTime, strings } from '../i18n'
 import { chatPath, navigate, panelPath, searchResultPath } from '../routes'
@@ -168,6 +169,8 @@ const ChatListItem = memo(function ChatListItem(props: {
               <span className="highlight">
                 <TypingLabel chat={id} user={typing} />
               </span>
+            ) : chat.encryption === 'newKey' || chat.encryption === 'downgraded' ? (
+              <span className="highlight">{strings.sendingPaused}</span>
             ) : chat.draft ? (
               <>
                 <span className="highlight">{strings.draft}</span> {excerpt(chat.draft)}
@@ -179,6 +182,9 @@ const ChatListItem = memo(function ChatListItem(props: {
                     {strings.request}
                     {lastMessage && ': '}
                   </span>
+                )}
+                {lastMessage && isExposed(lastMessage, chat.encryption) && (
+                  <span className="highlight">{strings.encryptionOff}: </span>
                 )}
                 {lastMessage && <MessagePreview message={lastMessage} />}
               </>
@@ -220,7 +226,8 @@ const FILE_ICONS = { voice: 'mic', audio: 'sound', video: 'play', other: 'file' 
 function MessagePreview({ message }: { message: Message }): ReactNode {
   const { content, isOwn, status, chat, author } = message
   if (isSystemEvent(content)) return <EventPreview message={message} />
-  if (content.type === 'unsupported') return strings.unsupported
+  if (content.type === 'unsupported' || content.type === 'undecryptable')
+    return strings[content.type]
   if (content.type === 'deleted' || content.type === 'redacted')
     return content.type === 'deleted' && content.isBySelf ? strings.youDeleted : strings.deleted
   return (

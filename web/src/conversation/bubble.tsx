@@ -1,7 +1,7 @@
 /** A message bubble. */
 
 import { type KeyboardEvent, type ReactNode, use, useEffect, useState } from 'react'
-import { isImage, type Message } from 'roost-sdk-js'
+import { type Encryption, isImage, type Message } from 'roost-sdk-js'
 import { attempt } from '../attempt'
 import { hueFor } from '../components/avatar'
 import { useGestures } from '../components/gestures'
@@ -9,10 +9,11 @@ import { Icon, IconButton } from '../components/icon'
 import { StatusTick } from '../components/status_tick'
 import { useThumbnailUrl } from '../components/thumbnail_url'
 import { excerpt, previewText } from '../excerpt'
+import { isExposed } from '../exposure'
 import { useDisplayName, useRoost } from '../hooks'
 import { formatListTime, formatTime, strings } from '../i18n'
 import { errorCodeMessage, uploadErrorMessage } from '../i18n/error_messages'
-import { navigate, navigateToMessage, receiptsPath } from '../routes'
+import { forwardPath, navigate, navigateToMessage, receiptsPath } from '../routes'
 import { type Tile, tileAttributes } from './album'
 import { CanSendContext, type ComposerMode } from './composer_mode'
 import { EmojiDialog } from './emoji_picker'
@@ -33,6 +34,7 @@ export function Bubble(props: {
   message: Message
   name: string
   showAuthor: boolean
+  encryption: Encryption
   /** Set if the message is a photo in an album. */
   tile?: Tile
   /** Whether the message was written on an earlier day than the day separator above it. */
@@ -131,6 +133,14 @@ export function Bubble(props: {
             onPress={() => setMenuOpen(true)}
           />
         </span>
+      )}
+      {isExposed(message, props.encryption) && (
+        <p className={message.isOwn ? 'error' : 'error incoming'}>
+          <span>
+            <Icon name="unlock" />
+            {strings.encryptionOff}
+          </span>
+        </p>
       )}
       <DeliveryError message={message} name={name} onComposerMode={onComposerMode} />
       {isMenuOpen && (
@@ -247,9 +257,10 @@ function Body(props: {
         </p>
       )
     case 'unsupported':
+    case 'undecryptable':
       return (
         <p className="tombstone">
-          {strings.unsupported}
+          {strings[content.type]}
           {children}
         </p>
       )
@@ -261,6 +272,7 @@ function Body(props: {
       )
     case 'groupChanged':
     case 'accountChanged':
+    case 'keysChanged':
     case 'gap':
       return null
   }
@@ -298,6 +310,14 @@ function DeliveryError({
         <button type="button" onClick={() => navigate(receiptsPath(message.chat, message.localId))}>
           {strings.messageInfo}
         </button>
+        {'text' in content && (
+          <button
+            type="button"
+            onClick={() => navigate(forwardPath(message.chat, [message.localId]))}
+          >
+            {strings.forward}
+          </button>
+        )}
       </p>
     )
   }
@@ -310,7 +330,9 @@ function DeliveryError({
       ? strings.notSent(status.reason ?? describeCode(status.code, message.chat))
       : status.type === 'unknown'
         ? strings.statusUnknown
-        : strings.expired(name)
+        : message.isEncrypted
+          ? strings.notDelivered
+          : strings.expired(name)
   return (
     <p className="error" role="alert">
       <span>

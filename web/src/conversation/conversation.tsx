@@ -39,7 +39,7 @@ import {
 } from '../hooks'
 import { formatMuteEnd, strings } from '../i18n'
 import { usePresenceLabel } from '../presence'
-import { chatInfoPath, navigate, navigateBack } from '../routes'
+import { chatInfoPath, navigate, navigateBack, verifyPath } from '../routes'
 import { type Attachments, useAttachments } from './attachment_tray'
 import { ChatSearch } from './chat_search'
 import { Composer } from './composer'
@@ -92,6 +92,8 @@ export function Conversation({
     )
     return () => clearInterval(timer)
   }, [roost, chat])
+  // The chat's view has the result.
+  useQuery(chat, (roost) => roost.getEncryption(chat))
   const name = displayName(chat, view?.profile)
   const briefName = shortName(chat, view?.profile)
   const attachments = useAttachments(chat)
@@ -146,6 +148,8 @@ export function Conversation({
         <BlockedPrompt chat={chat} name={briefName} />
       ) : view?.isMessageRequest ? (
         <MessageRequestPrompt chat={chat} addedBy={view.addedBy} />
+      ) : view?.encryption === 'newKey' || view?.encryption === 'downgraded' ? (
+        <PausedPrompt chat={chat} reason={view.encryption} />
       ) : isReadOnly ? (
         <p className="hint">
           {muteEndsMs
@@ -192,6 +196,7 @@ function Header({
   typing?: string
 }): ReactNode {
   const [isSearching, setSearching] = useState(false)
+  const isPlain = view?.encryption === 'off' || view?.encryption === 'downgraded'
   if (isSearching) return <ChatSearch chat={chat} onClose={() => setSearching(false)} />
   return (
     <header className="top-bar">
@@ -215,6 +220,17 @@ function Header({
         </div>
       </div>
       <span className="header-actions">
+        {view && view.encryption !== 'unknown' && chat !== SYSTEM_CHAT && (
+          <span
+            className="encryption-badge"
+            title={strings[isPlain ? 'encryptionOff' : 'encryptionOn']}
+          >
+            <Icon
+              name={isPlain ? 'unlock' : 'lock'}
+              label={strings[isPlain ? 'encryptionOff' : 'encryptionOn']}
+            />
+          </span>
+        )}
         <IconButton icon="search" label={strings.searchChat} onPress={() => setSearching(true)} />
         <IconButton
           icon="more"
@@ -368,6 +384,31 @@ function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: strin
           onClick={() => attempt(() => roost.updateChat(chat, { isMessageRequest: false }))}
         >
           {strings.accept}
+        </button>
+      </div>
+    </div>
+  )
+}
+
+/** Asks the user to accept a change to who can read the chat. Its messages wait until then. */
+function PausedPrompt({ chat, reason }: { chat: string; reason: 'newKey' | 'downgraded' }) {
+  const roost = useRoost()
+  const isNewKey = reason === 'newKey'
+  return (
+    <div className="prompt" role="alert">
+      <p>{strings.paused[reason]}</p>
+      <div>
+        {isNewKey && !isGroup(chat) && (
+          <button type="button" className="button" onClick={() => navigate(verifyPath(chat))}>
+            {strings.safetyNumber}
+          </button>
+        )}
+        <button
+          type="button"
+          className={isNewKey ? 'button primary' : 'button danger'}
+          onClick={() => attempt(() => roost.approveEncryptionChange(chat, reason))}
+        >
+          {isNewKey ? strings.accept : strings.sendUnencrypted}
         </button>
       </div>
     </div>

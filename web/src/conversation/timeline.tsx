@@ -18,7 +18,7 @@ import { AuthorName, Bubble } from './bubble'
 import type { ComposerMode } from './composer_mode'
 import { useMessageWindow } from './message_window'
 import { useReadReceipts } from './read_receipts'
-import { isSupersededBy, isSystemEvent, useSystemEventText } from './system_events'
+import { isSupersededBy, isSystemEvent, repeatsNotice, useSystemEventText } from './system_events'
 
 /** A pause at least this long between messages starts a new message group. */
 const GROUP_GAP_MS = 5 * 60_000
@@ -89,7 +89,11 @@ export function Timeline(props: {
         )}
         {messages && !hasOlder && !(IS_EMBEDDED && chat.id === SYSTEM_CHAT) && (
           <p className="hint">
-            {chat.id === SYSTEM_CHAT ? strings.systemChatHint : <PrivacyNotice />}
+            {chat.id === SYSTEM_CHAT ? (
+              strings.systemChatHint
+            ) : (
+              <PrivacyNotice encryption={chat.encryption} />
+            )}
           </p>
         )}
         {days.map(({ day, groups }) => (
@@ -105,6 +109,7 @@ export function Timeline(props: {
                 unreadCount={firstUnread.count}
                 name={name}
                 isGroup={isGroup(chat.id)}
+                encryption={chat.encryption}
                 highlightedId={focusId}
                 onComposerMode={onComposerMode}
               />
@@ -154,6 +159,7 @@ function MessageGroupView(props: {
   unreadCount: number
   name: string
   isGroup: boolean
+  encryption: Chat['encryption']
   highlightedId?: number
   onComposerMode: (mode: ComposerMode) => void
 }): ReactNode {
@@ -191,6 +197,7 @@ function MessageGroupView(props: {
           message={message}
           name={name}
           tile={tiles.get(message.localId)}
+          encryption={props.encryption}
           isFromEarlierDay={message.timestampMs < day}
           isHighlighted={message.localId === highlightedId}
           showAuthor={showAvatar && index === 0 && !startsWithAlbum}
@@ -279,7 +286,8 @@ function groupByDay(messages: Message[], firstUnread: { count: number; localId: 
   const days: Day[] = []
   let last: Message | undefined
   for (const message of messages.filter(
-    (message, index) => !isSupersededBy(message, messages[index + 1]),
+    (message, index) =>
+      !isSupersededBy(message, messages[index + 1]) && !repeatsNotice(messages, index),
   )) {
     let current = days.at(-1)
     // The sender controls the timestamp, so never let day separators go backward.

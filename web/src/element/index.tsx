@@ -24,7 +24,7 @@ const SCRIPT_BASE_URL = new URL(
 ).href
 
 class RoostChat extends HTMLElement implements RoostChatElement {
-  static readonly observedAttributes = ['token', 'nodes', 'chat']
+  static readonly observedAttributes = ['token', 'nodes', 'chat', 'encryption']
   readonly #page = Object.assign(document.createElement('div'), {
     className: 'page',
     lang: language,
@@ -105,6 +105,7 @@ class RoostChat extends HTMLElement implements RoostChatElement {
         <Login
           token={token}
           nodes={this.#nodes()}
+          encryption={this.hasAttribute('encryption')}
           isOnScreen={this.#isOnScreen}
           onRejected={this.#dispatchRejected}
         />

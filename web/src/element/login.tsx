@@ -37,7 +37,7 @@ export function tryUserIdFromToken(token: string | null): string | undefined {
  * Opens the client for a user. `nodes` is a space-separated list of node URLs. If it has only one
  * URL, the other nodes are discovered through it.
  */
-export function openDevice(user: string, nodes: string): Promise<Roost> {
+export function openDevice(user: string, nodes: string, encryption = false): Promise<Roost> {
   const urls = nodes
     .trim()
     .split(/\s+/)
@@ -46,20 +46,22 @@ export function openDevice(user: string, nodes: string): Promise<Roost> {
     name: `roost ${user}`,
     seedNode: urls[0],
     nodes: urls.length > 1 ? urls : undefined,
+    encryption,
   })
 }
 
 export function Login({
   nodes,
+  encryption,
   isOnScreen,
   ...props
-}: Props & { nodes: string; isOnScreen: boolean }): ReactNode {
+}: Props & { nodes: string; encryption: boolean; isOnScreen: boolean }): ReactNode {
   const user = tryUserIdFromToken(props.token)
   if (!isSecureContext) return <StatusScreen icon="lock" title={strings.httpsRequired} />
   if (!user) return <MalformedToken {...props} />
   return (
     <OnScreenContext value={isOnScreen}>
-      <ClientProvider key={`${user} ${nodes}`} user={user} nodes={nodes}>
+      <ClientProvider key={`${user} ${nodes}`} user={user} nodes={nodes} encryption={encryption}>
         <ErrorBoundary>
           <LoginGate {...props} />
         </ErrorBoundary>
@@ -80,15 +82,17 @@ function MalformedToken({ token, onRejected }: Props): ReactNode {
 function ClientProvider({
   user,
   nodes,
+  encryption,
   children,
 }: {
   user: string
   nodes: string
+  encryption: boolean
   children: ReactNode
 }): ReactNode {
   const [roost, setRoost] = useState<Roost | 'failed'>()
   useEffect(() => {
-    const clientPromise = openDevice(user, nodes)
+    const clientPromise = openDevice(user, nodes, encryption)
     clientPromise.then(setRoost, (error: unknown) => {
       console.error(error)
       setRoost('failed')
@@ -96,7 +100,7 @@ function ClientProvider({
     return () => {
       clientPromise.then((roost) => roost.close()).catch(() => {})
     }
-  }, [user, nodes])
+  }, [user, nodes, encryption])
   if (roost === 'failed') return <StatusScreen icon="alert" title={strings.storageBlocked} />
   return roost ? <RoostContext value={roost}>{children}</RoostContext> : <Loading />
 }

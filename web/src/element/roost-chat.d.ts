@@ -14,6 +14,8 @@ export interface RoostChatAttributes {
    * is bundled into your site.
    */
   nodes?: string
+  /** Makes a new account end-to-end encrypted. See docs/build/encryption.md. */
+  encryption?: boolean
 }
 
 /** Events that `<roost-chat>` dispatches. */

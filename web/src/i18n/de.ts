@@ -20,7 +20,34 @@ export const de: Strings = {
   firstDevice: 'Nein, das ist mein erstes',
   firstDeviceHint: 'Melde dich mit deiner Telefonnummer an.',
   notEncrypted:
-    'Nachrichten sind noch nicht Ende‑zu‑Ende verschlüsselt: Wer diesen Server betreibt, könnte sie lesen.',
+    'Nachrichten sind nicht Ende‑zu‑Ende verschlüsselt: Wer diesen Server betreibt, könnte sie lesen.',
+  encrypted:
+    'Nachrichten sind Ende‑zu‑Ende verschlüsselt. Nur wer in diesem Chat ist, kann sie lesen.',
+  encryptionIsShown: 'Jeder Chat zeigt, ob er Ende‑zu‑Ende verschlüsselt ist.',
+  encryptionOn: 'Ende‑zu‑Ende verschlüsselt',
+  encryptionOff: 'Nicht verschlüsselt',
+  undecryptable: 'Auf diesem Gerät nicht lesbar. Bitte darum, die Nachricht erneut zu senden.',
+  keyChanges: {
+    newDevice: (name) => `${name}: neues Gerät. Die Sicherheitsnummer hat sich geändert.`,
+    newMember: (name) => `${name} kann diese Gruppe jetzt lesen`,
+    enabled: () => 'Dieser Chat ist jetzt Ende‑zu‑Ende verschlüsselt',
+    disabled: (name) => `${name} nutzt keine Ende‑zu‑Ende‑Verschlüsselung mehr`,
+  },
+  paused: {
+    newKey:
+      'Du oder eine verifizierte Person hat ein neues Gerät. Nachrichten warten, bis du es annimmst. Damit endet die Verifizierung.',
+    downgraded:
+      'Dieser Chat ist nicht mehr verschlüsselt: Wer diesen Server betreibt, könnte neue Nachrichten lesen.',
+  },
+  ownNewDevice: 'Ein weiteres Gerät kann deine neuen Nachrichten lesen',
+  sendingPaused: 'Angehalten: Zustimmung nötig',
+  sendUnencrypted: 'Unverschlüsselt senden',
+  safetyNumber: 'Sicherheitsnummer',
+  safetyNumberHint: 'Prüfe, dass niemand mitlesen kann',
+  plainGroup: (names) =>
+    `Diese Gruppe wird nicht Ende‑zu‑Ende verschlüsselt, weil das für ${names} nicht verfügbar ist.`,
+  cannotJoin: (names) => `Ende‑zu‑Ende‑Verschlüsselung ist für ${names} nicht verfügbar.`,
+  encryptedGroup: 'Diese Gruppe wird Ende‑zu‑Ende verschlüsselt.',
   yourNumber: 'Wie lautet deine Telefonnummer?',
   invalidNumber: 'Das ist keine Telefonnummer im gewählten Land.',
   yourNumberHint:
@@ -122,7 +149,7 @@ export const de: Strings = {
     `${plural(count, 'Nachricht kam', 'Nachrichten kamen')}, während du weg warst`,
   awaitingDelivery: (name) => `Sicher aufbewahrt, bis ${name} zurück ist`,
   notSentYet: 'Noch nicht gesendet',
-  notDelivered: 'Nicht angekommen',
+  notDelivered: 'Nicht angekommen: an ein früheres Gerät gesendet oder abgelaufen',
   accepted: 'Sicher auf dem Server',
   delivered: 'Zugestellt',
   read: 'Gelesen',
@@ -156,7 +183,7 @@ export const de: Strings = {
   pendingDelivery: 'Wartet auf',
   pendingDeliveryHint:
     'Die Nachricht ist sicher auf dem Server. Sie kommt an, sobald sie zurück sind.',
-  mailboxFull: 'Nicht zugestellt: Postfach voll',
+  notDeliveredToMembers: 'Nicht zugestellt: neues Gerät oder Postfach voll',
   messageRequest:
     'Kennst du diese Person? Sie sieht erst, dass du das gelesen hast, wenn du annimmst.',
   existingGroupRequest:
@@ -406,7 +433,8 @@ export const de: Strings = {
     other: 'Etwas anderes',
   },
   alsoBlock: 'Person auch blockieren',
-  reportMessageHint: 'Die Moderation erhält diese Nachricht und sieht, wer sie gemeldet hat.',
+  reportMessageHint:
+    'Die Moderation erhält diese Nachricht unverschlüsselt und sieht, wer sie gemeldet hat.',
   reportPersonHint: 'Die Moderation sieht, von wem die Meldung kommt, aber keine Nachrichten.',
   sendReport: 'Meldung senden',
   reportSent: 'Meldung gesendet',
@@ -433,6 +461,7 @@ export const de: Strings = {
     TOO_LARGE: 'die Nachricht ist zu lang',
     ID_TOO_OLD: 'der Server weiß nicht mehr, ob sie angekommen war',
     POSITION_TAKEN: 'der Server weiß nicht mehr, ob sie angekommen war',
+    TOO_MANY_DEVICES: 'Dieses Konto hat zu viele Geräte. Entferne eines in den Einstellungen.',
     WRONG_PIN: 'Der Code ist falsch.',
     PIN_EXPIRED: 'Der Code gilt nicht mehr. Fordere einen neuen an.',
     LOCKED: 'Diese Nummer braucht den Code ihrer Registrierungssperre.',

@@ -18,7 +18,33 @@ export const en = {
   firstDevice: 'No, this is my first device',
   firstDeviceHint: 'Sign up with your phone number.',
   notEncrypted:
-    'Messages are not end‑to‑end encrypted yet, so the operators of this server could read them.',
+    'Messages are not end‑to‑end encrypted, so the operators of this server could read them.',
+  encrypted: 'Messages are end‑to‑end encrypted. Only the people in this chat can read them.',
+  encryptionIsShown: 'Every chat shows whether it is end‑to‑end encrypted.',
+  encryptionOn: 'End‑to‑end encrypted',
+  encryptionOff: 'Not encrypted',
+  undecryptable: 'Unreadable on this device. Ask the sender to send it again.',
+  keyChanges: {
+    newDevice: (name: string) => `${name}: new device. The safety number has changed.`,
+    newMember: (name: string) => `${name} can now read this group`,
+    enabled: () => 'This chat is now end‑to‑end encrypted',
+    disabled: (name: string) => `${name} no longer uses end‑to‑end encryption`,
+  },
+  paused: {
+    newKey:
+      'You or someone you have verified has a new device. Messages wait until you accept it, which ends the verification.',
+    downgraded:
+      'This chat is no longer encrypted, so the operators of this server could read new messages.',
+  },
+  ownNewDevice: 'A device was added that can read your new messages',
+  sendingPaused: 'Paused: needs your approval',
+  sendUnencrypted: 'Send unencrypted',
+  safetyNumber: 'Safety number',
+  safetyNumberHint: 'Make sure that nobody else can read along',
+  plainGroup: (names: string) =>
+    `This group will not be end‑to‑end encrypted, because it is not available for ${names}.`,
+  cannotJoin: (names: string) => `End‑to‑end encryption is not available for ${names}.`,
+  encryptedGroup: 'This group will be end‑to‑end encrypted.',
   yourNumber: 'What is your phone number?',
   invalidNumber: 'This is not a valid phone number for the selected country.',
   yourNumberHint: 'We will send you a PIN by SMS. Spaces and a leading zero are fine.',
@@ -119,7 +145,7 @@ export const en = {
   unreadDivider: (count: number) => plural(count, 'unread message', 'unread messages'),
   awaitingDelivery: (name: string) => `Will be delivered when ${name} is back online`,
   notSentYet: 'Not sent yet',
-  notDelivered: 'Not delivered',
+  notDelivered: 'Not delivered: sent to an earlier device, or expired',
   accepted: 'Sent',
   delivered: 'Delivered',
   read: 'Read',
@@ -153,7 +179,7 @@ export const en = {
   pendingDelivery: 'Not delivered yet',
   pendingDeliveryHint:
     'The message is safe on the server and will be delivered when they are back online.',
-  mailboxFull: 'Not delivered: the mailbox is full',
+  notDeliveredToMembers: 'Not delivered: new device or full mailbox',
   messageRequest:
     'Do you know this person? They will not know that you have read their messages until you accept.',
   existingGroupRequest:
@@ -404,7 +430,7 @@ export const en = {
     other: 'Something else',
   },
   alsoBlock: 'Also block this person',
-  reportMessageHint: 'The moderators get this message and see who reported it.',
+  reportMessageHint: 'The moderators get this message, unencrypted, and see who reported it.',
   reportPersonHint: 'The moderators see who sent the report. It includes no messages.',
   sendReport: 'Send report',
   reportSent: 'Report sent',
@@ -433,6 +459,7 @@ export const en = {
     TOO_LARGE: 'the message is too long',
     ID_TOO_OLD: 'the server can no longer tell whether it arrived',
     POSITION_TAKEN: 'the server can no longer tell whether it arrived',
+    TOO_MANY_DEVICES: 'This account has too many devices. Remove one in its settings.',
     WRONG_PIN: 'Incorrect code.',
     PIN_EXPIRED: 'The code has expired. Request a new one.',
     LOCKED: 'This number requires its registration lock code.',

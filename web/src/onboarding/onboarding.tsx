@@ -163,7 +163,9 @@ function WelcomeStep({ onSelect }: { onSelect: (step: Step) => void }): ReactNod
           onPress={() => onSelect({ type: 'number' })}
         />
       </nav>
-      <p className="footnote">{strings.notEncrypted}</p>
+      <p className="footnote">
+        {HAS_ENCRYPTION ? strings.encryptionIsShown : strings.notEncrypted}
+      </p>
     </>
   )
 }

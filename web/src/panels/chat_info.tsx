@@ -1,7 +1,7 @@
 /** The info panel of a user or group, with the chat's settings. */
 
 import type { ReactNode } from 'react'
-import { type Chat, isGroup } from 'roost-sdk-js'
+import { type Chat, isGroup, SYSTEM_CHAT } from 'roost-sdk-js'
 import { setBlocked } from '../chat_actions'
 import { useChatOptions } from '../chat_list/chat_options'
 import { ErrorMessage, useAsyncAction } from '../components/async_action'
@@ -20,7 +20,7 @@ import {
 } from '../display_names'
 import { useAccount, useChat, useRoost } from '../hooks'
 import { strings } from '../i18n'
-import { chatPath, navigate, reportPath } from '../routes'
+import { chatPath, navigate, reportPath, verifyPath } from '../routes'
 import { GroupInfo } from './group'
 
 export function ChatInfo({ chat }: { chat: string }): ReactNode {
@@ -120,9 +120,19 @@ function UserInfo({ chat }: { chat: Chat }): ReactNode {
 
 function ChatSettings({ chat }: { chat: Chat }): ReactNode {
   const { options, dialog } = useChatOptions(chat)
+  const isEncrypted = chat.encryption === 'on' || chat.encryption === 'newKey'
+  const canVerify = isEncrypted && isDirectChat(chat.id)
   return (
     <>
       <ul className="rows">
+        {chat.encryption !== 'unknown' && chat.id !== SYSTEM_CHAT && (
+          <Row
+            icon={isEncrypted ? 'lock' : 'unlock'}
+            name={isEncrypted ? strings.encryptionOn : strings.encryptionOff}
+            subtitle={canVerify ? strings.safetyNumberHint : undefined}
+            href={canVerify ? verifyPath(chat.id) : undefined}
+          />
+        )}
         {options.map((option) => (
           <Row key={option.icon} {...option} />
         ))}

@@ -35,7 +35,7 @@ import {
 import { formatDay, formatTime, strings } from '../i18n'
 import { errorMessage } from '../i18n/error_messages'
 import { chatPath, joinPath, navigate, replaceRoute } from '../routes'
-import { UserPicker } from './new_chat'
+import { UserPicker, useUnencryptedNames } from './new_chat'
 
 const ROLE_LABELS: Partial<Record<GroupRole, string>> = {
   owner: strings.owner,
@@ -43,7 +43,7 @@ const ROLE_LABELS: Partial<Record<GroupRole, string>> = {
 }
 
 export function GroupInfo({
-  chat: { id, profile, hasLeft },
+  chat: { id, profile, hasLeft, encryption },
   children,
 }: {
   chat: Chat
@@ -66,12 +66,13 @@ export function GroupInfo({
       setUsersToAdd(undefined)
     })
   const name = displayName(id, profile)
+  const plainNames = useUnencryptedNames((encryption !== 'off' && usersToAdd) || [])
   if (usersToAdd) {
     const addButton = (
       <button
         type="button"
         className="button primary wide"
-        disabled={action.isBusy || usersToAdd.length === 0}
+        disabled={action.isBusy || usersToAdd.length === 0 || Boolean(plainNames)}
         onClick={() => updateGroup({ add: usersToAdd })}
       >
         {strings.addMembers}
@@ -79,7 +80,7 @@ export function GroupInfo({
     )
     return (
       <Panel title={strings.addMembers} backTo={chatPath(id)} footer={addButton}>
-        <ErrorMessage text={action.error} />
+        <ErrorMessage text={plainNames ? strings.cannotJoin(plainNames) : action.error} />
         <UserPicker
           selected={usersToAdd}
           exclude={members.map(({ user }) => user)}
@@ -314,7 +315,7 @@ export function GroupReceipts({ chat, localId }: { chat: string; localId: number
           {strings.pendingDeliveryHint}
         </p>
       )}
-      <ReceiptSection title={strings.mailboxFull} users={notDeliveredTo} />
+      <ReceiptSection title={strings.notDeliveredToMembers} users={notDeliveredTo} />
     </Panel>
   )
 }

@@ -17,8 +17,8 @@ import {
   matchesQuery,
 } from '../display_names'
 import { elementStrings } from '../element/strings'
-import { useContacts, useProfile, useRoost } from '../hooks'
-import { strings } from '../i18n'
+import { useContacts, useProfile, useQuery, useRoost } from '../hooks'
+import { language, strings } from '../i18n'
 import { chatPath, panelPath, replaceRoute } from '../routes'
 
 /** Minimum number of digits before a phone number is looked up. */
@@ -152,6 +152,20 @@ export function NewChat(): ReactNode {
   )
 }
 
+/**
+ * Returns the names of those of the users whose accounts are not encrypted, as a list that is empty
+ * if there are none. It is undefined while their keys are being looked up.
+ */
+export function useUnencryptedNames(users: string[]): string | undefined {
+  return useQuery(users.join(), async (roost) => {
+    const names: string[] = []
+    for (const id of users)
+      if (['off', 'downgraded'].includes(await roost.getEncryption(id)))
+        names.push(displayName(id, await roost.getCachedProfile(id)))
+    return new Intl.ListFormat(language).format(names)
+  })
+}
+
 /** Selects users for a new or existing group. */
 export function UserPicker(props: {
   selected: string[]
@@ -281,10 +295,14 @@ export function NewGroup(): ReactNode {
   const action = useAsyncAction()
   const [name, setName] = useState('')
   const [members, setMembers] = useState<string[]>([])
+  const canEncrypt = roost.account?.isEncrypted
+  const plainNames = useUnencryptedNames(canEncrypt ? members : [])
+  // A failed lookup must not make the group unencrypted.
+  const isEncrypted = canEncrypt && !plainNames
   const submit = (event: FormEvent): void => {
     event.preventDefault()
     action.run(async () => {
-      const group = await roost.createGroup(name.trim(), members)
+      const group = await roost.createGroup(name.trim(), members, isEncrypted)
       replaceRoute(chatPath(group.id))
     })
   }
@@ -293,7 +311,7 @@ export function NewGroup(): ReactNode {
       type="submit"
       form="group"
       className="button primary wide"
-      disabled={action.isBusy || !name.trim()}
+      disabled={action.isBusy || !name.trim() || plainNames === undefined}
     >
       {strings.createGroup(members.length + 1)}
     </button>
@@ -308,6 +326,13 @@ export function NewGroup(): ReactNode {
           input={{ autoFocus: true, maxLength: 60 }}
         />
       </form>
+      <p className="footnote" role="status">
+        {isEncrypted
+          ? strings.encryptedGroup
+          : plainNames
+            ? strings.plainGroup(plainNames)
+            : strings.notEncrypted}
+      </p>
       <ErrorMessage text={action.error} />
       <UserPicker selected={members} onChange={setMembers} />
     </Panel>
