@@ -21,6 +21,7 @@ mod demo;
 mod dev_cluster;
 mod discovery_and_edits;
 mod doc_examples;
+mod encryption;
 mod erasure;
 mod expiry;
 mod fault_free_workload;

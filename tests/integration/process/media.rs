@@ -626,6 +626,22 @@ impl Bucket {
         Ok(listing.matches("<Key>").count() - listing.matches("/heartbeat</Key>").count())
     }
 
+    /// Returns the listing of the bucket, followed by the content of all its objects.
+    pub(crate) async fn dump(&self) -> Result<Vec<u8>> {
+        let list = format!("GET /{}?list-type=2 HTTP/1.1", Self::NAME);
+        let (.., mut dump) = http_request(&self.address, None, &list, b"").await?;
+        for rest in String::from_utf8(dump.clone())?.split("<Key>").skip(1) {
+            let get = format!(
+                "GET /{}/{} HTTP/1.1\r\n\
+                 Authorization: AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request",
+                Self::NAME,
+                rest.split('<').next().unwrap_or_default()
+            );
+            dump.extend(http_request(&self.address, None, &get, b"").await?.2);
+        }
+        Ok(dump)
+    }
+
     /// Sets the server's clock to `hours` ahead of this host's.
     pub(crate) fn set_clock_offset(&self, hours: i32) -> Result<()> {
         Ok(fs::write(&self.clock_offset, hours.to_string())?)

@@ -58,6 +58,7 @@ pub(crate) async fn log_in(
         token: token.to_owned(),
         device_name: format!("browser-{device}"),
         key: vec![device; 32].into(),
+        record: Default::default(),
     };
     let mut accounts =
         AccountsClient::connect(cluster.local.node(node_number).client_url()).await?;

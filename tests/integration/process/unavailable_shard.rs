@@ -163,7 +163,7 @@ fn users_in_shard(cluster: &TestCluster, shard: u32) -> impl Iterator<Item = Str
 
 /// Picks two nodes, other than node 1, whose failure leaves a shard without a quorum. Returns the
 /// nodes and that shard. `spared_shard` keeps its quorum.
-fn choose_victims(
+pub(crate) fn choose_victims(
     replica_nodes: &BTreeMap<u32, BTreeSet<u16>>,
     spared_shard: u32,
 ) -> Option<(BTreeSet<u16>, u32)> {

@@ -261,8 +261,8 @@ async fn multiple_tabs_and_devices_stay_consistent() -> Result<()> {
 /// Chats move to a new browser with a typed code, a QR code or a file. No message is lost or
 /// duplicated although both tabs close and a node is killed during a transfer.
 #[tokio::test]
-#[ignore = "run with `cargo xtask test smoke process`"]
-async fn history_moves_to_a_new_browser() -> Result<()> {
+#[ignore = "run with `cargo xtask test slow`"]
+async fn history_moves_to_a_new_browser_slow() -> Result<()> {
     run_script("history.mjs", &web_app_dir()?, &photo_path()).await
 }
 
@@ -280,6 +280,14 @@ async fn new_browser_gets_history_from_the_server() -> Result<()> {
         &photo_path(),
     )
     .await
+}
+
+/// Users verify each other, a new device pauses their chat, and a message for a lost phone can be
+/// resent.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn encryption_is_shown_in_a_browser() -> Result<()> {
+    run_script("encryption.mjs", &web_app_dir()?, Path::new("")).await
 }
 
 /// Users record voice messages, and play audio and video in the chat.
@@ -317,8 +325,8 @@ async fn web_app_works_in_firefox() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "run with `cargo xtask test smoke process`"]
-async fn web_app_works_in_webkit() -> Result<()> {
+#[ignore = "run with `cargo xtask test slow`"]
+async fn web_app_works_in_webkit_slow() -> Result<()> {
     run_script("cross_browser.mjs", &web_app_dir()?, Path::new("webkit")).await
 }
 
@@ -448,8 +456,8 @@ async fn create_xmpp_login(
 /// Two users of Converse.js, connected over WebSocket from Chromium, exchange messages and photos,
 /// including in a group with a native client. Their conversation survives a crash of their node.
 #[tokio::test]
-#[ignore = "run with `cargo xtask test smoke process`"]
-async fn two_users_chat_with_converse_js() -> Result<()> {
+#[ignore = "run with `cargo xtask test slow`"]
+async fn two_users_chat_with_converse_js_slow() -> Result<()> {
     let modules = javascript_modules().await?;
     let files = tempfile::tempdir()?;
     build_converse_page(&modules, files.path())?;

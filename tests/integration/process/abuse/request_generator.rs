@@ -8,8 +8,8 @@ use std::time::SystemTime;
 
 use anyhow::Result;
 use prost_reflect::{
-    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor,
-    ReflectMessage as _, Value,
+    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor,
+    MethodDescriptor, ReflectMessage as _, Value,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -130,13 +130,17 @@ impl RequestGenerator {
     fn message(&mut self, descriptor: MessageDescriptor) -> DynamicMessage {
         let mut message = DynamicMessage::new(descriptor.clone());
         for field in descriptor.fields() {
-            let is_optional = field.is_list() || field.supports_presence();
-            if field.is_map() || is_optional && self.rng.random_ratio(2, 3) {
+            let is_optional = field.is_list() || field.is_map() || field.supports_presence();
+            if is_optional && self.rng.random_ratio(2, 3) {
                 continue;
             }
             let value = if field.is_list() {
                 let values = (0..self.users.len()).map(|_| self.value(&field));
                 Value::List(values.collect())
+            } else if let Some(entry) = field.kind().as_message().filter(|_| field.is_map()) {
+                let keys = self.users.clone().into_iter().map(MapKey::String);
+                let entries = keys.map(|key| (key, self.value(&entry.map_entry_value_field())));
+                Value::Map(entries.collect())
             } else {
                 self.value(&field)
             };
@@ -189,7 +193,7 @@ impl RequestGenerator {
             (_, "id" | "name" | "new_name" | "device_name") => unique_name,
             (_, "country") => String::new(),
             (_, "group") => self.choose(&self.groups.clone()),
-            (_, "to") if self.rng.random_bool(self.group_ratio) => {
+            (_, "to" | "chat") if self.rng.random_bool(self.group_ratio) => {
                 self.choose(&self.groups.clone())
             }
             _ => self.choose(&self.users.clone()),

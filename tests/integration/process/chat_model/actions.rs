@@ -9,10 +9,10 @@ use roost_test_harness::cli_runner;
 
 use super::check::MESSAGES_MAX;
 use super::link::Mode;
-use super::model::{ANN, BOB, CAROL, ChatId, Content, DeviceId, GROUP, Model, UserId};
+use super::model::{ANN, BOB, CAROL, ChatId, Content, DeviceId, Model, UserId, is_group};
 use super::steps::{Action, Step};
 use super::world::{LOCK, World};
-use crate::sdk_devices::{Device, Revision, Sdk, Setting, Shown, Stored, TransferStep};
+use crate::sdk_devices::{App, Revision, Sdk, Setting, Shown, Stored, TransferStep};
 
 const USERS: [UserId; 3] = [ANN, BOB, CAROL];
 const DEVICES_PER_USER_MAX: usize = 3;
@@ -97,7 +97,7 @@ impl World {
             id,
             user: device.user,
             is_online: device.is_online,
-            chat: [GROUP, peer][step.chat % 2],
+            chat: [self.model.group, peer][step.chat % 2],
             peer,
         }
     }
@@ -204,7 +204,7 @@ impl World {
             Action::Kill => {
                 let phone = self.phone(id);
                 phone.device.kill().await?;
-                phone.device = Device::open(phone.sdk, &phone.store, &phone.link.url, None).await?;
+                phone.device = phone.app.open(None).await?;
                 phone.screen.restart();
             }
             Action::RemoveDevice { wipe } => return self.remove_device(actor, wipe).await,
@@ -329,7 +329,7 @@ impl World {
             }
             Action::Withdraw => message.is_queued,
             // In a group, the server decides who may delete a message.
-            Action::Delete => is_own || chat == GROUP,
+            Action::Delete => is_own || is_group(chat),
             _ => is_own,
         };
         let Some(target) = self.pick(step, actor, is_possible).await? else {
@@ -372,12 +372,12 @@ impl World {
     fn start_losing_response(&mut self, step: Step, actor: Actor) -> bool {
         // The server may accept the retry of a send that it has rejected, or forgotten in a
         // restore.
-        let is_accepted = actor.chat != GROUP || self.model.may_post(actor.user);
+        let is_accepted = !is_group(actor.chat) || self.model.may_post(actor.user);
         let is_deaf =
             step.loses_response && actor.is_online && is_accepted && self.model.backup.is_none();
         if is_deaf {
             self.describe("(response lost)");
-            self.phone(actor.id).link.set_mode(Mode::Deaf);
+            self.phone(actor.id).link.set_mode(Mode::Deaf(actor.chat));
             self.model.mark_synced(actor.id);
         }
         is_deaf
@@ -387,7 +387,7 @@ impl World {
         if is_deaf {
             self.eventually(async |world| {
                 let link = &world.phone(actor.id).link;
-                ensure!(link.has_discarded_response(actor.chat), "no response");
+                ensure!(link.has_discarded_response(), "no response");
                 Ok(())
             })
             .await?;
@@ -404,7 +404,8 @@ impl World {
         let has_backup = self.model.backup.is_some();
         // After a restore, a device that has missed the addition would exclude the member.
         let may_add = !(has_backup || self.has_restored && self.has_offline_device());
-        let name = self.model.chat(ANN, GROUP).name.clone();
+        let group = self.model.group;
+        let name = self.model.chat(ANN, group).name.clone();
         if step.action == Action::Rename {
             let name = format!("Group {}", self.next_number());
             self.model.rename(&name);
@@ -439,7 +440,7 @@ impl World {
         }
         self.phone(actor.id)
             .device
-            .change_group(GROUP, patch)
+            .change_group(group, patch)
             .await?;
         Ok(true)
     }
@@ -455,9 +456,9 @@ impl World {
         let id = removed.map_or(number, |(id, _)| *id);
         let mut phone = match self.phones.remove(&id) {
             Some(phone) => phone,
-            None => self.open(id, step.sdk, None).await?,
+            None => self.open(id, step.sdk).await?,
         };
-        self.describe(format!("adds {id} on {:?}", phone.sdk));
+        self.describe(format!("adds {id} on {:?}", phone.app.sdk));
         let name = format!("d{number}");
         if let Action::Register { has_lock } = step.action {
             // A lock that is not active yet does not stop a stranger.
@@ -571,9 +572,13 @@ impl World {
         let mut devices = Vec::new();
         for sdk in [Sdk::Native, Sdk::TypeScript] {
             let name = format!("{}.db", self.next_number());
-            let store = self.cluster.directory().join(name);
-            let mut device =
-                Device::open(sdk, &store, "http://127.0.0.1:1", Some(&credentials)).await?;
+            let app = App {
+                sdk,
+                store: self.cluster.directory().join(name),
+                urls: vec!["http://127.0.0.1:1".into()],
+                is_encrypted: false,
+            };
+            let mut device = app.open(Some(&credentials)).await?;
             for path in &paths {
                 device.import(path).await?;
             }
@@ -581,13 +586,13 @@ impl World {
             paths.reverse();
             paths.push(paths[0].clone());
         }
-        self.eventually(async |_| {
-            for chat in USERS.into_iter().chain([GROUP]) {
+        self.eventually(async |world| {
+            for chat in USERS.into_iter().chain([world.model.group]) {
                 let mut views = Vec::new();
                 for device in &mut devices {
                     let entry = device.chat(chat).await?;
                     let messages = device.messages(chat, MESSAGES_MAX).await?.into_iter();
-                    let messages = messages.filter(|message| message.kind != "groupChanged");
+                    let messages = messages.filter(|message| !message.is_event());
                     let messages = messages.map(|mut message| {
                         message.is_edited &= message.kind != "deleted";
                         (message.id.clone(), message)
@@ -622,7 +627,8 @@ impl World {
                 remove: vec![member.into()],
                 ..GroupPatch::default()
             };
-            self.phone(owner).device.change_group(GROUP, patch).await?;
+            let group = self.model.group;
+            self.phone(owner).device.change_group(group, patch).await?;
             self.model.remove_member(member);
         }
         self.model.forget_removals();

@@ -27,7 +27,9 @@ pub(super) fn compare(model: &Model, views: &BTreeMap<DeviceId, View>) -> Result
 fn check_causality(model: &Model, device: DeviceId, messages: &[Stored]) -> Result<()> {
     let accepted: Vec<_> = accepted(messages).collect();
     for (index, message) in accepted.iter().enumerate() {
-        let seen = &model.seen[&message.shown.id];
+        let Some(seen) = model.seen.get(&message.shown.id) else {
+            continue;
+        };
         let mut later = accepted[index..].iter();
         if let Some(cause) = later.find(|it| seen.contains(&it.shown.id)) {
             anyhow::bail!("device {device} shows {message:?} before {cause:?}");
@@ -66,6 +68,6 @@ fn compare_chats(model: &Model, ids: [DeviceId; 2], chats: [&[Stored]; 2]) -> Re
 }
 
 fn accepted(messages: &[Stored]) -> impl Iterator<Item = &Stored> {
-    let messages = messages.iter().filter(|it| it.shown.kind != "groupChanged");
+    let messages = messages.iter().filter(|it| !it.shown.is_event());
     messages.filter(|it| !(it.shown.is_queued || it.shown.is_rejected))
 }

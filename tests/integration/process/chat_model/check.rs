@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::model::{ANN, Chat, ChatId, DeviceId, DeviceState, GROUP, Model, profile_name};
+use super::model::{ANN, Chat, ChatId, DeviceId, DeviceState, Model, is_group, profile_name};
 use super::world::Phone;
 use crate::sdk_devices::{Device, Notification, Setting, Shown, ShownChat, Stored};
 
@@ -26,7 +26,7 @@ pub(super) async fn compare(
     let state = &model.devices[&id];
     // An offline device may have changed a chat's state without having synced that.
     let is_synced = model.is_all_online(state.user);
-    screen.follow_events(device).await?;
+    screen.follow_events(device, model.group).await?;
     let notifications = screen.take_notifications(device).await?;
     let list = device.chat_list().await?;
     let mut view = View::new();
@@ -114,8 +114,11 @@ fn compare_messages(
 ) -> Result<()> {
     let mut last_by_writer = BTreeMap::new();
     for Stored {
-        shown, is_unread, ..
-    } in stored.iter().filter(|it| it.shown.kind != "groupChanged")
+        shown,
+        is_unread,
+        is_encrypted,
+        ..
+    } in stored.iter().filter(|it| !it.shown.is_event())
     {
         let label = || shown.text.chars().take(40).collect::<String>();
         if device.rejected.contains(&shown.id) {
@@ -123,6 +126,10 @@ fn compare_messages(
             continue;
         }
         let Some(message) = chat.messages.get(&shown.id) else {
+            // This stands for an edit that was waiting for the user's former devices.
+            if shown.kind == "undecryptable" && model.users[device.user].registered_at > 0 {
+                continue;
+            }
             bail!("{:?} ({}) must not be there", label(), shown.kind);
         };
         ensure!(
@@ -130,6 +137,20 @@ fn compare_messages(
                 || message.texts.contains(&shown.text)
                 || message.author == device.user,
             "{:?} was not meant for this user",
+            label()
+        );
+        ensure!(
+            shown.kind != "undecryptable"
+                || !device.held.contains(&shown.id)
+                || device.unreadable.contains(&shown.id)
+                // A member whose removal a restore has undone gets no key for what is resent.
+                || message.is_uncertain && model.returned.contains(device.user),
+            "{:?} is unreadable",
+            message.shown
+        );
+        ensure!(
+            *is_encrypted == model.is_encrypted || shown.text.is_empty() || shown.is_rejected,
+            "{:?} has is_encrypted = {is_encrypted}",
             label()
         );
         if message.is_uncertain {
@@ -216,7 +237,7 @@ fn compare_notification(
         );
     }
     if let Some(Notification { title, .. }) = notification.filter(|_| entry.is_message_request) {
-        let address = if chat_id == GROUP { "+49" } else { chat_id };
+        let address = if is_group(chat_id) { "+49" } else { chat_id };
         ensure!(
             title.contains(address),
             "a stranger has the title {title:?}"
@@ -232,17 +253,18 @@ fn compare_state(
     stored: &[Stored],
     entry: &ShownChat,
 ) -> Result<()> {
-    let shown: Vec<_> = stored.iter().map(|message| &message.shown).collect();
+    let shown = stored.iter().map(|message| &message.shown);
+    let shown: Vec<_> = shown.filter(|it| it.kind != "keysChanged").collect();
     let user = &model.users[device.user];
     let chat = &user.chats[chat_id];
     let setting = |setting| chat.settings.get(&setting).copied().unwrap_or(Some(false));
-    let is_member = chat_id == GROUP && model.members.contains(device.user);
+    let is_member = is_group(chat_id) && model.members.contains(device.user);
     let has_incoming = (shown
         .iter()
         .filter_map(|shown| chat.messages.get(&shown.id)))
     .any(|message| message.author != device.user);
     let is_request = match chat_id {
-        GROUP => setting(Setting::MessageRequest).filter(|_| is_member),
+        _ if is_group(chat_id) => setting(Setting::MessageRequest).filter(|_| is_member),
         peer => model.is_request(device.user, peer).filter(|_| has_incoming),
     };
     let mut messages = chat.messages.iter();
@@ -271,7 +293,7 @@ fn compare_state(
         is_archived: setting(Setting::Archived).unwrap_or(entry.is_archived),
         is_message_request: is_request.unwrap_or(entry.is_message_request),
         // A device that was added later knows only that the user cannot write.
-        has_left: chat_id == GROUP && !is_member && (has_seen_group || entry.has_left),
+        has_left: is_group(chat_id) && !is_member && (has_seen_group || entry.has_left),
         is_blocked: user.blocked.contains(chat_id),
         is_listed: is_listed.unwrap_or(entry.is_listed),
         contact_name: chat.contact_name.clone(),

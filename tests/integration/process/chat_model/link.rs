@@ -1,6 +1,7 @@
 //! A device's network link, which can be cut or can discard the server's responses.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Result;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -14,8 +15,8 @@ const ID_BYTES: u8 = 36;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     Open,
-    /// Requests arrive, but responses do not.
-    Deaf,
+    /// Nothing reaches the device, starting with the response that accepts a message to this chat.
+    Deaf(&'static str),
     Cut,
 }
 
@@ -23,7 +24,7 @@ pub(super) enum Mode {
 pub(super) struct Link {
     pub(super) url: String,
     mode: watch::Sender<Mode>,
-    discarded: Arc<Mutex<Vec<u8>>>,
+    discarded: Arc<AtomicBool>,
     _task: JoinSet<()>,
 }
 
@@ -33,7 +34,7 @@ impl Link {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
         let (mode, modes) = watch::channel(Mode::Open);
-        let discarded = Arc::<Mutex<Vec<u8>>>::default();
+        let discarded = Arc::<AtomicBool>::default();
         let sink = Arc::clone(&discarded);
         let mut task = JoinSet::new();
         task.spawn(async move {
@@ -51,25 +52,29 @@ impl Link {
     }
 
     pub(super) fn set_mode(&self, mode: Mode) {
-        lock(&self.discarded).clear();
         self.mode.send_replace(mode);
+        self.discarded.store(false, Ordering::SeqCst);
     }
 
-    /// Whether a `SendResponse` for this chat has been discarded since the last change of mode.
-    pub(super) fn has_discarded_response(&self, chat: &str) -> bool {
-        // The frame starts with the length-prefixed fields `id` and `to`.
-        let to = [&[0x12, chat.len() as u8], chat.as_bytes()].concat();
-        let discarded = lock(&self.discarded);
-        let mut frames = discarded.windows(2 + usize::from(ID_BYTES) + to.len());
-        frames.any(|frame| frame.starts_with(&[0x0a, ID_BYTES]) && frame.ends_with(&to))
+    /// Whether a response has been discarded since the last change of mode.
+    pub(super) fn has_discarded_response(&self) -> bool {
+        self.discarded.load(Ordering::SeqCst)
     }
+}
+
+/// Whether some bytes contain a `SendResponse` that accepts a message to this chat.
+fn has_acceptance(bytes: &[u8], chat: &str) -> bool {
+    // The frame starts with the length-prefixed fields `id` and `to`, and the status.
+    let end = [&[0x12, chat.len() as u8], chat.as_bytes(), &[0x18, 1]].concat();
+    let mut frames = bytes.windows(2 + usize::from(ID_BYTES) + end.len());
+    frames.any(|frame| frame.starts_with(&[0x0a, ID_BYTES]) && frame.ends_with(&end))
 }
 
 async fn relay(
     client: TcpStream,
     target: String,
     mode: watch::Receiver<Mode>,
-    discarded: Arc<Mutex<Vec<u8>>>,
+    discarded: Arc<AtomicBool>,
 ) -> std::io::Result<()> {
     let server = TcpStream::connect(target).await?;
     client.set_nodelay(true)?;
@@ -77,13 +82,20 @@ async fn relay(
     let (mut requests, mut to_client) = client.into_split();
     let (mut responses, mut to_server) = server.into_split();
     let relay_responses = async {
-        let mut buffer = vec![0; 16 << 10];
+        let (mut buffer, mut received) = (vec![0; 16 << 10], Vec::new());
         while let length @ 1.. = responses.read(&mut buffer).await? {
-            if *mode.borrow() == Mode::Open {
-                to_client.write_all(&buffer[..length]).await?;
-            } else {
-                lock(&discarded).extend(&buffer[..length]);
+            received.extend(&buffer[..length]);
+            let current = *mode.borrow();
+            match current {
+                Mode::Open => received.clear(),
+                Mode::Deaf(chat) if !has_acceptance(&received, chat) => {}
+                Mode::Deaf(_) => {
+                    discarded.store(true, Ordering::SeqCst);
+                    continue;
+                }
+                Mode::Cut => continue,
             }
+            to_client.write_all(&buffer[..length]).await?;
         }
         Ok(())
     };
@@ -94,8 +106,4 @@ async fn relay(
         result = tokio::io::copy(&mut requests, &mut to_server) => result.map(drop),
         result = relay_responses => result,
     }
-}
-
-fn lock(bytes: &Mutex<Vec<u8>>) -> std::sync::MutexGuard<'_, Vec<u8>> {
-    bytes.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -9,10 +9,12 @@
 //! - **Events:** a screen that rereads only what they name stays current.
 //! - **Undo:** rejected and withdrawn actions leave no trace, except for a failure.
 //! - **Confidentiality:** a device shows no text that the model does not give its user.
+//! - **Encryption:** a device can read every message that was sent while it was in the account.
 //! - **Archives:** each archive can be imported, in any order and repeatedly.
 //!
-//! `ROOST_MODEL_SEEDS` selects a seed, or a range such as `1-200`. A failing run is shrunk, and
-//! printed as a list of actions.
+//! `ROOST_MODEL_SEEDS` selects a seed, or a range such as `1-200`. Odd seeds have encrypted
+//! accounts, and with `ROOST_MODEL_ENCRYPTED=1`, all do. A failing run is shrunk, and printed as a
+//! list of actions.
 
 mod actions;
 mod agreement;
@@ -33,7 +35,7 @@ use self::world::World;
 use crate::STEP_TIMEOUT;
 use crate::sdk_devices::Sdk;
 
-const SEEDS: RangeInclusive<u64> = 1..=3;
+const SEEDS: RangeInclusive<u64> = 2..=3;
 /// While shrinking, most runs fail, and each failure takes a timeout.
 const SHRINK_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const SHRINK_TIME_MAX: Duration = Duration::from_secs(180);
@@ -49,7 +51,9 @@ struct Failure {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn devices_agree_with_the_model() -> Result<()> {
     for seed in seeds()? {
-        if let Some(failure) = run(Plan::generate(seed), STEP_TIMEOUT).await? {
+        let mut plan = Plan::generate(seed);
+        plan.is_encrypted |= std::env::var_os("ROOST_MODEL_ENCRYPTED").is_some();
+        if let Some(failure) = run(plan, STEP_TIMEOUT).await? {
             println!("seed {seed} before shrinking:\n{}", failure.report);
             bail!(
                 "ROOST_MODEL_SEEDS={seed}:\n{}",

@@ -11,8 +11,6 @@ use crate::sdk_devices::{Revision, Setting, Shown};
 pub(super) const ANN: &str = "+4915100000001";
 pub(super) const BOB: &str = "+4915100000002";
 pub(super) const CAROL: &str = "+4915100000003";
-/// The only group, which Ann owns.
-pub(super) const GROUP: &str = "group.model";
 
 pub(super) type UserId = &'static str;
 pub(super) type ChatId = &'static str;
@@ -22,6 +20,9 @@ type MessageId = String;
 #[derive(Default)]
 pub(super) struct Model {
     pub(super) has_history: bool,
+    pub(super) is_encrypted: bool,
+    /// The only group, which Ann owns.
+    pub(super) group: ChatId,
     pub(super) users: BTreeMap<UserId, User>,
     pub(super) devices: BTreeMap<DeviceId, DeviceState>,
     /// The devices that were removed, but have kept their chats.
@@ -31,6 +32,8 @@ pub(super) struct Model {
     pub(super) admins: BTreeSet<UserId>,
     pub(super) only_admins_post: bool,
     pub(super) backup: Option<Backup>,
+    /// The members whose removal a restore has undone.
+    pub(super) returned: BTreeSet<UserId>,
     /// The messages that each message's author had on their screen.
     pub(super) seen: BTreeMap<MessageId, Vec<MessageId>>,
     /// The device that has last revised a message for a user, while that may be in flight.
@@ -50,7 +53,7 @@ pub(super) struct User {
     /// The messages that arrived while all devices were offline.
     unacknowledged: BTreeSet<MessageId>,
     /// The clock at the last registration, where the server's history starts.
-    registered_at: usize,
+    pub(super) registered_at: usize,
 }
 
 /// One user's view of a chat.
@@ -106,6 +109,8 @@ pub(super) struct DeviceState {
     pub(super) kept: BTreeSet<MessageId>,
     /// Messages whose last revision is newer than their archive, or than the device's removal.
     pub(super) stale: BTreeSet<MessageId>,
+    /// The part of `stale` that was encrypted only for the user's earlier devices.
+    pub(super) unreadable: BTreeSet<MessageId>,
     pub(super) rejected: BTreeSet<MessageId>,
     /// The kinds of the device's revisions that the server has rejected.
     pub(super) failures: Vec<&'static str>,
@@ -155,6 +160,10 @@ pub(super) fn profile_name(user: &str) -> String {
     format!("Name {}", &user[user.len() - 1..])
 }
 
+pub(super) fn is_group(chat: &str) -> bool {
+    chat.starts_with("group.")
+}
+
 impl Model {
     /// Adds an online device, which may be one that was removed.
     pub(super) fn link(&mut self, id: DeviceId, user: UserId) {
@@ -165,7 +174,8 @@ impl Model {
         let account = self.users.entry(user).or_default();
         for message in account.messages() {
             let id = &message.shown.id;
-            if self.has_history && message.accepted_at > account.registered_at {
+            if self.has_history && !self.is_encrypted && message.accepted_at > account.registered_at
+            {
                 device.held.insert(id.clone());
             } else if device.held.contains(id) && message.revised_at > device.synced_at {
                 device.stale.insert(id.clone());
@@ -196,14 +206,17 @@ impl Model {
                 chat.settings.clear();
                 chat.is_accepted = Some(false);
             }
-            if *chat_id == GROUP {
+            if is_group(chat_id) {
                 chat.settings.insert(Setting::MessageRequest, None);
             }
         }
+        let (unreadable, received) = held.iter().cloned().partition(|_| self.is_encrypted);
         let device = DeviceState {
             user: user_id,
             is_online: true,
-            received: held.clone(),
+            received,
+            stale: BTreeSet::clone(&unreadable),
+            unreadable,
             held,
             ..DeviceState::default()
         };
@@ -287,7 +300,7 @@ impl Model {
     pub(super) fn accept(&mut self, device: DeviceId, chat_id: ChatId) {
         let DeviceState { is_online, .. } = *self.device(device);
         let chat = self.chat_of(device, chat_id);
-        if chat_id == GROUP {
+        if is_group(chat_id) {
             // An offline device may be responding to an earlier invitation.
             let value = is_online.then_some(false);
             chat.settings.insert(Setting::MessageRequest, value);
@@ -326,7 +339,7 @@ impl Model {
             return;
         }
         self.members.insert(member);
-        let name = self.chat(ANN, GROUP).name.clone();
+        let name = self.chat(ANN, self.group).name.clone();
         self.rename(&name);
         let is_request = self.chat(member, ANN).is_accepted.map(|value| !value);
         // Another device may have accepted Ann without having synced that.
@@ -335,8 +348,8 @@ impl Model {
         let mut devices = self.devices.values().filter(|device| device.user == member);
         let has_written = devices.any(|it| !it.rejected.is_empty() || !it.outbox.is_empty());
         let is_request = is_request.filter(|_| !has_written);
-        self.chat(member, GROUP).joined_at = self.clock;
-        let settings = &mut self.chat(member, GROUP).settings;
+        self.chat(member, self.group).joined_at = self.clock;
+        let settings = &mut self.chat(member, self.group).settings;
         settings.insert(Setting::MessageRequest, is_request);
         // The SDKs unarchive a group whose invitation the user has declined.
         if settings.get(&Setting::Archived) != Some(&Some(false)) {
@@ -347,11 +360,11 @@ impl Model {
     }
 
     pub(super) fn remove_member(&mut self, member: UserId) {
-        let name = self.chat(ANN, GROUP).name.clone();
+        let name = self.chat(ANN, self.group).name.clone();
         self.rename(&name);
         self.members.remove(member);
         self.admins.remove(member);
-        let settings = &mut self.chat(member, GROUP).settings;
+        let settings = &mut self.chat(member, self.group).settings;
         settings.insert(Setting::MessageRequest, None);
         for device in self.devices.values_mut() {
             if self.backup.is_some() && device.is_online && self.members.contains(device.user) {
@@ -365,7 +378,7 @@ impl Model {
         self.clock += 1;
         let clock = self.clock;
         for member in self.members.clone() {
-            let chat = self.chat(member, GROUP);
+            let chat = self.chat(member, self.group);
             (chat.is_deleted, chat.changed_at) = (false, clock);
             name.clone_into(&mut chat.name);
         }
@@ -388,7 +401,11 @@ impl Model {
             if is_outdated && !device.held.contains(id) {
                 device.stale.insert(id.clone());
             }
+            if source.unreadable.contains(id) && !device.held.contains(id) {
+                device.unreadable.insert(id.clone());
+            }
             if !is_outdated && source.held.contains(id) {
+                device.unreadable.remove(id);
                 device.stale.remove(id);
             }
             if source.held.contains(id) && message.accepted_at <= source.synced_at {
@@ -435,13 +452,14 @@ impl Model {
             }
         }
         for (chat_id, chat) in self.users.values_mut().flat_map(|user| &mut user.chats) {
-            let is_withheld = *chat_id == GROUP && !returned.is_empty();
+            let is_withheld = is_group(chat_id) && !returned.is_empty();
             for (id, message) in &mut chat.messages {
                 // Devices resend independently of each other.
                 let writers = backup.writers.get(id).map_or(0, BTreeSet::len);
                 message.is_uncertain |= writers > 1 || writers == 1 && is_withheld;
             }
         }
+        self.returned.clone_from(&returned);
         returned
     }
 
@@ -546,7 +564,7 @@ impl Model {
             .map_or(0, |chat| chat.joined_at);
         let is_author = messages
             .any(|it| it.shown.id == send.id && it.author == sender && it.accepted_at > joined_at);
-        (send.chat != GROUP || is_allowed_in_group)
+        (!is_group(send.chat) || is_allowed_in_group)
             && match &send.content {
                 Content::Post { shown, .. } => !shown.is_rejected,
                 Content::Revision(Revision::Deletion) => is_author || self.is_admin(sender),
@@ -559,12 +577,12 @@ impl Model {
     /// Returns the users who get a send, each with their name for the chat.
     fn recipients(&mut self, sender: UserId, send: &Send) -> Vec<(UserId, ChatId)> {
         let chat = send.chat;
-        if chat == GROUP {
+        if is_group(chat) {
             // A deletion also reaches the former members who were sent its target.
             let is_deletion = matches!(send.content, Content::Revision(Revision::Deletion));
             let users = [ANN, BOB, CAROL].into_iter();
             let users = users.filter(|user| is_deletion || self.members.contains(user));
-            return users.map(|user| (user, GROUP)).collect();
+            return users.map(|user| (user, self.group)).collect();
         }
         let peer = (!self.user(chat).blocked.contains(sender)).then_some((chat, sender));
         peer.into_iter().chain([(sender, chat)]).collect()

@@ -6,10 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::check::{MESSAGES_MAX, NOTIFIED_MAX};
-use super::model::{ANN, BOB, CAROL, ChatId, GROUP};
+use super::model::{ANN, BOB, CAROL, ChatId};
 use crate::sdk_devices::{Device, Notification, ShownChat, Stored};
-
-const CHATS: [ChatId; 4] = [ANN, BOB, CAROL, GROUP];
 
 #[derive(Default)]
 pub(super) struct Screen {
@@ -32,7 +30,7 @@ impl Screen {
         self.is_loaded = false;
     }
 
-    pub(super) async fn follow_events(&mut self, device: &mut Device) -> Result<()> {
+    pub(super) async fn follow_events(&mut self, device: &mut Device, group: ChatId) -> Result<()> {
         let events = device.take_events().await?;
         let reloads = !self.is_loaded || events.iter().any(|event| event["type"] == "reload");
         self.is_loaded = true;
@@ -41,7 +39,7 @@ impl Screen {
             let lists = changes.clone().filter_map(|event| event[list].as_array());
             lists.flatten().collect()
         };
-        for chat in CHATS {
+        for chat in [ANN, BOB, CAROL, group] {
             let messages = self.messages.entry(chat).or_default();
             if reloads {
                 let stored = device.stored(chat, MESSAGES_MAX).await?.into_iter();
@@ -64,9 +62,9 @@ impl Screen {
                 self.chats.insert(chat, entry);
             }
         }
-        if reloads || named("groups").contains(&&json!(GROUP)) {
+        if reloads || named("groups").contains(&&json!(group)) {
             // This fails for a user who has never been a member.
-            self.members = device.members(GROUP).await.unwrap_or_default();
+            self.members = device.members(group).await.unwrap_or_default();
         }
         Ok(())
     }
@@ -92,12 +90,12 @@ impl Screen {
             let must_alert = new.iter().any(|it| !it.is_edited) && !self.silenced.contains(&**chat);
             let is_wrong = if *is_new { new.is_empty() } else { must_alert };
             // A full notification hides older messages.
-            if is_wrong && messages.len() < NOTIFIED_MAX && CHATS.contains(&&**chat) {
+            if is_wrong && messages.len() < NOTIFIED_MAX && self.chats.contains_key(&**chat) {
                 self.wrong_alert = Some(format!("{messages:?} have is_new = {is_new}"));
             }
             if messages.len() == NOTIFIED_MAX {
                 self.silenced
-                    .extend(CHATS.into_iter().filter(|id| id == chat));
+                    .extend(self.chats.keys().filter(|id| *id == chat));
             }
         }
         ensure!(self.wrong_alert.is_none(), "{:?}", self.wrong_alert);

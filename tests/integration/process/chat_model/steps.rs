@@ -108,6 +108,7 @@ pub(super) struct Step {
 #[derive(Clone)]
 pub(super) struct Plan {
     pub(super) has_history: bool,
+    pub(super) is_encrypted: bool,
     /// The SDKs of the initial devices: two of Ann, two of Bob and one of Carol.
     pub(super) sdks: [Sdk; 5],
     pub(super) steps: Vec<Step>,
@@ -160,6 +161,7 @@ impl Plan {
         });
         Self {
             has_history: false,
+            is_encrypted: true,
             sdks: [sdk; 5],
             steps: steps.into(),
         }
@@ -198,6 +200,7 @@ impl Plan {
         Self {
             steps: steps.collect(),
             has_history: seed.is_multiple_of(3),
+            is_encrypted: !seed.is_multiple_of(2),
             sdks: [(); 5].map(|()| sdk(&mut rng)),
         }
     }

@@ -16,12 +16,13 @@ use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 use super::agreement;
 use super::check::{compare, compare_files, compare_members};
 use super::link::{Link, Mode};
-use super::model::{ANN, Archive, BOB, CAROL, DeviceId, GROUP, Model, UserId, profile_name};
+use super::model::{ANN, Archive, BOB, CAROL, DeviceId, Model, UserId, profile_name};
 use super::screen::Screen;
 use super::steps::Plan;
 use crate::STEP_TIMEOUT;
 use crate::backups::account_client;
-use crate::sdk_devices::{Device, Sdk};
+use crate::encryption::register;
+use crate::sdk_devices::{App, Device, Sdk};
 
 /// Sends each user a marker, which shows how far their devices have received.
 const MARKER_SENDER: &str = "+15550009";
@@ -53,8 +54,7 @@ pub(super) struct Phone {
     pub(super) device: Device,
     pub(super) screen: Screen,
     pub(super) link: Link,
-    pub(super) sdk: Sdk,
-    pub(super) store: PathBuf,
+    pub(super) app: App,
 }
 
 impl World {
@@ -79,34 +79,47 @@ impl World {
             archives: Vec::new(),
             has_restored: false,
             registered: Vec::new(),
-            trace: vec![format!("server history: {}", plan.has_history)],
+            trace: vec![format!(
+                "server history: {}, encrypted: {}",
+                plan.has_history, plan.is_encrypted
+            )],
             timeout,
             counter: 0,
             sms,
             _sms_directory: directory,
         };
         world.model.has_history = plan.has_history;
+        world.model.is_encrypted = plan.is_encrypted;
+        world.model.group = ["group.model", "group.e2e.model"][usize::from(plan.is_encrypted)];
+        // These devices set the accounts up, and are then removed.
         let mut accounts = BTreeMap::new();
-        for (user, sdk) in [ANN, ANN, BOB, BOB, CAROL].into_iter().zip(plan.sdks) {
-            let id = world.next_number();
-            let credentials = world.cluster.add_device(user, &format!("d{id}")).await?;
+        for user in [ANN, BOB, CAROL] {
+            let credentials = match plan.is_encrypted {
+                true => register(&world.cluster, &mut world.sms, user).await?,
+                false => world.cluster.add_device(user, "first").await?,
+            };
             let profile = UpdateProfileRequest {
                 name: Some(profile_name(user)),
                 ..UpdateProfileRequest::default()
             };
             let account = account_client(&world.cluster, &credentials)?;
             account.update_profile(profile).await?;
-            let phone = world.open(id, sdk, Some(&credentials)).await?;
-            accounts.insert(user, credentials);
+            account.set_registration_lock(LOCK, "").await?;
+            accounts.insert(user, (account, credentials));
+        }
+        for (user, sdk) in [ANN, ANN, BOB, BOB, CAROL].into_iter().zip(plan.sdks) {
+            let id = world.next_number();
+            let mut phone = world.open(id, sdk).await?;
+            let code = accounts[user].0.create_link_code().await?.code;
+            phone.device.redeem(code, user, &format!("d{id}")).await?;
             world.phones.insert(id, phone);
             world.model.link(id, user);
             world.trace.push(format!("{id} is {user} on {sdk:?}"));
         }
-        for credentials in accounts.values() {
-            let account = account_client(&world.cluster, credentials)?;
-            account.set_registration_lock(LOCK, "").await?;
+        create_group(&world.cluster, &accounts[ANN].1, world.model.group).await?;
+        for (_, credentials) in accounts.values() {
+            world.cluster.remove_device(credentials).await?;
         }
-        create_group(&world.cluster, &accounts[ANN]).await?;
         world.model.members.insert(ANN);
         world.model.rename("Group");
         world.model.add_member(BOB);
@@ -120,20 +133,19 @@ impl World {
     }
 
     /// Starts a device with an empty store.
-    pub(super) async fn open(
-        &self,
-        id: DeviceId,
-        sdk: Sdk,
-        credentials: Option<&Credentials>,
-    ) -> Result<Phone> {
+    pub(super) async fn open(&self, id: DeviceId, sdk: Sdk) -> Result<Phone> {
         let link = Link::start(&sdk.url(&self.cluster)).await?;
-        let store = self.cluster.directory().join(format!("{id}.db"));
+        let app = App {
+            sdk,
+            store: self.cluster.directory().join(format!("{id}.db")),
+            urls: vec![link.url.clone()],
+            is_encrypted: self.model.is_encrypted,
+        };
         Ok(Phone {
-            device: Device::open(sdk, &store, &link.url, credentials).await?,
+            device: app.open(None).await?,
             screen: Screen::default(),
             link,
-            sdk,
-            store,
+            app,
         })
     }
 
@@ -211,7 +223,8 @@ impl World {
     pub(super) async fn check_offline(&mut self, id: DeviceId) -> Result<()> {
         let user = self.model.devices[&id].user;
         if self.model.members.contains(user) {
-            let members = self.phone(id).device.members(GROUP).await?;
+            let group = self.model.group;
+            let members = self.phone(id).device.members(group).await?;
             compare_members(&self.model, &members)?;
         }
         Ok(())
@@ -273,9 +286,9 @@ fn connect_marker(cluster: &TestCluster, credentials: &Credentials) -> Result<Cl
 }
 
 /// Creates the group at its fixed address. The clients would choose a random one.
-async fn create_group(cluster: &TestCluster, owner: &Credentials) -> Result<()> {
+async fn create_group(cluster: &TestCluster, owner: &Credentials, group: &str) -> Result<()> {
     let mut request = tonic::Request::new(CreateGroupRequest {
-        group: GROUP.into(),
+        group: group.into(),
         name: "Group".into(),
         members: vec![BOB.into()],
     });

@@ -77,7 +77,7 @@ impl Generator {
             File => self.file().encode_to_vec(),
             Stanza => self.stanza().encode_to_vec(),
             Custom => self.custom().encode_to_vec(),
-            Text | Data | Unspecified | Kind::Notice => self.text().into_bytes(),
+            Text | Data | Unspecified | Kind::Notice | Kind::Encrypted => self.text().into_bytes(),
         };
         if self.0.random_ratio(1, 3) {
             self.damage(&mut body);

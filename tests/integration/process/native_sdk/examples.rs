@@ -15,6 +15,8 @@ use crate::STEP_TIMEOUT;
 mod account;
 #[path = "../../../../clients/native/doc-examples/contacts.rs"]
 mod contacts;
+#[path = "../../../../clients/native/doc-examples/encryption.rs"]
+mod encryption;
 #[path = "../../../../clients/native/doc-examples/files.rs"]
 mod files;
 #[path = "../../../../clients/native/doc-examples/groups.rs"]
@@ -46,6 +48,7 @@ async fn examples_have_their_documented_effects() -> Result<()> {
     let tablet = fixture.open("tablet").await?;
     check_history(&ann, &tablet).await?;
     check_devices(&ann, &tablet).await?;
+    check_encryption(&ann, &bob).await?;
     fixture.cluster.finish().await
 }
 
@@ -190,6 +193,16 @@ async fn check_devices(ann: &Roost, tablet: &Roost) -> Result<()> {
     })
     .await?;
     ensure!(texts(tablet, BOB).await?.is_empty());
+    Ok(())
+}
+
+async fn check_encryption(ann: &Roost, bob: &Roost) -> Result<()> {
+    ensure!(encryption::banner(ann, BOB).await? == "End-to-end encrypted");
+    ensure!(!encryption::scan_code(ann, BOB, "0".repeat(60)).await?);
+    // After this, Ann has seen the removal of her tablet.
+    deliver(bob, ANN, "Bye").await?;
+    let code = encryption::show_code(bob, ANN).await?;
+    ensure!(encryption::scan_code(ann, BOB, code.context("there is no code")?).await?);
     Ok(())
 }
 

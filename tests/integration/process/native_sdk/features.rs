@@ -47,7 +47,7 @@ async fn groups_contacts_and_presence_work() -> Result<()> {
     .await?;
 
     let group = ann
-        .create_group("Hiking".into(), vec![BOB.into()])
+        .create_group("Hiking".into(), vec![BOB.into()], None)
         .await?
         .id;
     find(&bob, &group, "", |_| true).await?;
@@ -276,7 +276,10 @@ async fn cleared_chat_stays_listed_and_deleted_chat_does_not() -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn invites_and_account_management_work() -> Result<()> {
     let (fixture, ann, bob) = Fixture::start("").await?;
-    let group = ann.create_group("Hiking".into(), Vec::new()).await?.id;
+    let group = ann
+        .create_group("Hiking".into(), Vec::new(), None)
+        .await?
+        .id;
     bob.join_group(group.clone(), ann.create_group_invite(group.clone()).await?)
         .await?;
     ensure!(bob.get_group(group.clone()).await?.members.len() == 2);

@@ -64,7 +64,10 @@ async fn each_sdk_transfers_its_chats_to_the_other() -> Result<()> {
 /// Gives Ann every kind of message, including a file that spans two parts.
 async fn start_with_chats() -> Result<(Fixture, Roost)> {
     let (fixture, ann, bob) = Fixture::start("").await?;
-    let group = ann.create_group("Hiking".into(), Vec::new()).await?.id;
+    let group = ann
+        .create_group("Hiking".into(), Vec::new(), None)
+        .await?
+        .id;
     find(&ann, &group, "", |_| true).await?;
     ann.edit(deliver(&ann, BOB, "typo").await?, "edited".into())
         .await?;
@@ -110,7 +113,7 @@ async fn describe(roost: &Roost) -> Result<Vec<Value>> {
             message
                 .reply
                 .iter_mut()
-                .for_each(|quote| quote.local_id = None);
+                .for_each(|quote| (quote.local_id, quote.id) = (None, None));
             items.push(json!([
                 message,
                 file.map(|file| xxhash_rust::xxh3::xxh3_64(&file.bytes))

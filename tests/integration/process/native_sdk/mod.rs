@@ -130,6 +130,7 @@ async fn texts(roost: &Roost, chat: &str) -> Result<Vec<String>> {
     Ok(messages(roost, chat)
         .await?
         .into_iter()
+        .filter(|message| !matches!(message.content, Content::KeysChanged { .. }))
         .map(|message| message.text)
         .collect())
 }

@@ -43,7 +43,10 @@ async fn whatever_can_be_reported_can_be_removed() -> Result<()> {
     let call = async |call: &str, body, status| shop.call(1, call, body, status).await;
     let seq = |message: Message| message.message_ref.unwrap_or_default().seq;
 
-    let group = eve.create_group("Forum".into(), vec![ANN.into()]).await?.id;
+    let group = eve
+        .create_group("Forum".into(), vec![ANN.into()], None)
+        .await?
+        .id;
     let post = seq(deliver(&eve, &group, "abuse").await?);
     let mute = format!("PUT groups/{group}/mutes/user:eve");
     call(&mute, json!({"duration_ms": 3_600_000}), 204).await?;

@@ -70,13 +70,28 @@ impl Device {
                 text(&script.call(json!(["createLinkCode"])).await?["code"])
             }
         };
-        match other {
+        other.redeem(code, user, name).await
+    }
+
+    /// Joins an account with a link code.
+    pub(crate) async fn redeem(&mut self, code: String, user: &str, name: &str) -> Result<()> {
+        match self {
             Self::Native(roost) => {
                 let linking = roost.link_device(user.into(), code, name.into(), None);
                 Ok(linking.await.map(drop)?)
             }
             Self::TypeScript(script) => script.run(json!(["linkDevice", user, code, name])).await,
         }
+    }
+
+    /// Signs in with an app's token, and returns the user's id.
+    pub(crate) async fn sign_in(&mut self, token: String, name: &str) -> Result<String> {
+        Ok(match self {
+            Self::Native(roost) => roost.sign_in_with_token(token, name.into()).await?.user,
+            Self::TypeScript(script) => {
+                text(&script.call(json!(["signInWithToken", token, name])).await?["user"])
+            }
+        })
     }
 
     /// Returns the device's number and whether it has been removed, unless it is signed out.
@@ -108,6 +123,22 @@ impl Device {
             Self::Native(roost) => Ok(roost.set_contact_name(user.into(), name.into()).await?),
             Self::TypeScript(script) => script.run(json!(["setContactName", user, name])).await,
         }
+    }
+
+    /// Returns the address of a new group.
+    pub(crate) async fn create_group(&mut self, members: &[&str]) -> Result<String> {
+        let group = match self {
+            Self::Native(roost) => {
+                let members = members.iter().map(ToString::to_string).collect();
+                to_json(roost.create_group("Group".into(), members, None).await?)?
+            }
+            Self::TypeScript(script) => {
+                script
+                    .call(json!(["createGroup", "Group", members]))
+                    .await?
+            }
+        };
+        Ok(text(&group["id"]))
     }
 
     pub(crate) async fn change_group(&mut self, group: &str, patch: GroupPatch) -> Result<()> {

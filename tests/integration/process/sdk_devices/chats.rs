@@ -77,10 +77,15 @@ impl Device {
         text: &str,
         directory: &Path,
     ) -> Result<()> {
+        let path = directory.join("file.zip");
+        std::fs::write(&path, text)?;
+        self.attach(chat, &path, text).await
+    }
+
+    /// Queues a file with a caption.
+    pub(crate) async fn attach(&mut self, chat: &str, path: &Path, text: &str) -> Result<()> {
         match self {
             Self::Native(roost) => {
-                let path = directory.join("file.zip");
-                std::fs::write(&path, text)?;
                 let attachment = Attachment {
                     path: path.display().to_string(),
                     mime_type: "application/zip".into(),
@@ -90,7 +95,14 @@ impl Device {
                 roost.send_file(chat.into(), attachment, None).await?;
                 Ok(())
             }
-            Self::TypeScript(script) => script.run(json!(["sendFile", chat, text, text])).await,
+            Self::TypeScript(script) => script.run(json!(["sendFile", chat, path, text])).await,
+        }
+    }
+
+    pub(crate) async fn resend(&mut self, chat: &str, id: &str) -> Result<()> {
+        match self {
+            Self::Native(roost) => Ok(roost.resend(find(roost, chat, id).await?).await?),
+            Self::TypeScript(script) => script.run(json!(["resend", chat, id])).await,
         }
     }
 

@@ -2,13 +2,15 @@
 
 mod account;
 mod chats;
+mod encryption;
 mod views;
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_client::Credentials;
+use roost_dev_cluster::Node;
 use roost_sdk::{EventStream, Options, Roost};
 use roost_test_harness::test_cluster::{TestCluster, with_timeout};
 use serde_json::Value;
@@ -25,6 +27,16 @@ use crate::doc_examples::project_root;
 pub(crate) enum Sdk {
     Native,
     TypeScript,
+}
+
+/// The settings of an app, with which it can be started repeatedly.
+#[derive(Clone)]
+pub(crate) struct App {
+    pub(crate) sdk: Sdk,
+    pub(crate) store: PathBuf,
+    pub(crate) urls: Vec<String>,
+    /// Whether an account that the app registers is encrypted.
+    pub(crate) is_encrypted: bool,
 }
 
 /// A running device. Dropping it stops the device at once.
@@ -46,12 +58,41 @@ pub(crate) struct Script {
 }
 
 impl Sdk {
-    /// Returns the URL at which this SDK reaches the first node.
-    pub(crate) fn url(self, cluster: &TestCluster) -> String {
+    /// Returns the URLs at which this SDK reaches the nodes.
+    pub(crate) fn urls(self, cluster: &TestCluster) -> Vec<String> {
         match self {
-            Self::Native => cluster.local.client_urls().remove(0),
-            Self::TypeScript => cluster.local.node(1).web_url(),
+            Self::Native => cluster.local.client_urls(),
+            Self::TypeScript => cluster.local.nodes().iter().map(Node::web_url).collect(),
         }
+    }
+
+    /// Returns the URL of the first node.
+    pub(crate) fn url(self, cluster: &TestCluster) -> String {
+        self.urls(cluster).remove(0)
+    }
+}
+
+impl App {
+    /// Opens the store, and signs in if there are `credentials`.
+    pub(crate) async fn open(&self, credentials: Option<&Credentials>) -> Result<Device> {
+        let credentials = credentials.map(serde_json::to_string).transpose()?;
+        if self.sdk == Sdk::TypeScript {
+            let script = Script::start(self, credentials)?;
+            return Ok(Device::TypeScript(Box::new(script)));
+        }
+        let options = Options {
+            path: self.store.display().to_string(),
+            servers: self.urls.clone(),
+            storage_key: vec![7; 32],
+            encryption: Some(self.is_encrypted),
+            ..Options::default()
+        };
+        let roost = Roost::open(options).await?;
+        if let Some(json) = credentials {
+            roost.sign_in_with_credentials(json).await?;
+        }
+        let events = roost.subscribe();
+        Ok(Device::Native(Native { roost, events }))
     }
 }
 
@@ -63,34 +104,13 @@ impl Device {
         credentials: &Credentials,
     ) -> Result<Self> {
         let name = format!("{}-{}.db", credentials.user, credentials.device);
-        let store = cluster.directory().join(name);
-        Self::open(sdk, &store, &sdk.url(cluster), Some(credentials)).await
-    }
-
-    /// Opens a store, and signs in if there are `credentials`.
-    pub(crate) async fn open(
-        sdk: Sdk,
-        store: &Path,
-        url: &str,
-        credentials: Option<&Credentials>,
-    ) -> Result<Self> {
-        let credentials = credentials.map(serde_json::to_string).transpose()?;
-        if sdk == Sdk::TypeScript {
-            let script = Script::start(store, url, credentials)?;
-            return Ok(Self::TypeScript(Box::new(script)));
-        }
-        let options = Options {
-            path: store.display().to_string(),
-            servers: vec![url.to_owned()],
-            storage_key: vec![7; 32],
-            ..Options::default()
+        let app = App {
+            sdk,
+            store: cluster.directory().join(name),
+            urls: vec![sdk.url(cluster)],
+            is_encrypted: false,
         };
-        let roost = Roost::open(options).await?;
-        if let Some(json) = credentials {
-            roost.sign_in_with_credentials(json).await?;
-        }
-        let events = roost.subscribe();
-        Ok(Self::Native(Native { roost, events }))
+        app.open(Some(credentials)).await
     }
 
     /// Stops the device without warning, and waits until its store is free.
@@ -112,12 +132,13 @@ impl std::ops::Deref for Native {
 }
 
 impl Script {
-    fn start(store: &Path, url: &str, credentials: Option<String>) -> Result<Self> {
+    fn start(app: &App, credentials: Option<String>) -> Result<Self> {
         let mut process = Command::new("node")
             .current_dir(project_root())
             .args(["--no-warnings", "tests/browser/sdk_device.mjs"])
-            .arg(store)
-            .arg(url)
+            .env("ROOST_ENCRYPTION", app.is_encrypted.to_string())
+            .arg(&app.store)
+            .arg(app.urls.join(","))
             .args(credentials)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

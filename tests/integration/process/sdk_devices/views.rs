@@ -34,6 +34,14 @@ pub(crate) struct Stored {
     pub(crate) sort_key: String,
     pub(crate) is_unread: bool,
     pub(crate) is_imported: bool,
+    pub(crate) is_encrypted: bool,
+    /// The lowercase delivery status of an own message.
+    pub(crate) status: String,
+    pub(crate) not_delivered_count: usize,
+    /// Whether the message replies to one that the device has.
+    pub(crate) has_quote: bool,
+    /// Whether the download of the message's file has failed for good.
+    pub(crate) is_file_lost: bool,
 }
 
 /// An entry in the chat list.
@@ -158,9 +166,14 @@ impl Device {
 }
 
 impl Shown {
+    /// Whether this is a change to a group or to keys.
+    pub(crate) fn is_event(&self) -> bool {
+        ["groupChanged", "keysChanged"].contains(&&*self.kind)
+    }
+
     fn parse(message: &Value) -> Self {
         let content = &message["content"];
-        let file = content.get("file").unwrap_or(&content["metadata"]);
+        let file = file_of(message);
         let reactions = message["reactions"].as_object().into_iter().flatten();
         let (kind, status) = (variant(content), variant(&message["status"]));
         Self {
@@ -169,6 +182,7 @@ impl Shown {
             details: match &*kind {
                 "file" => json!([file["name"], file["mimeType"], file["sizeBytes"]]),
                 "custom" => json!([content["customType"], content["payload"]]),
+                "keysChanged" => variant(&content["change"]).into(),
                 _ => Value::Null,
             },
             is_reply: message["reply"].is_object(),
@@ -191,6 +205,11 @@ impl Stored {
             sort_key: text(&message["sortKey"]),
             is_unread: message["isUnread"] == true,
             is_imported: message["isImported"] == true,
+            is_encrypted: message["isEncrypted"] == true,
+            status: variant(&message["status"]),
+            not_delivered_count: items(&message["notDeliveredTo"]).count(),
+            has_quote: message["reply"]["localId"].is_number(),
+            is_file_lost: file_of(message)["isExpired"] == true,
         }
     }
 }
@@ -234,6 +253,11 @@ pub(super) fn to_json(value: impl Serialize) -> Result<Value> {
 /// Returns the name of an enum's variant in camel case.
 pub(super) fn variant(value: &Value) -> String {
     text(value.get("type").unwrap_or(value)).to_lower_camel_case()
+}
+
+fn file_of(message: &Value) -> &Value {
+    let content = &message["content"];
+    content.get("file").unwrap_or(&content["metadata"])
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
