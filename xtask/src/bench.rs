@@ -6,8 +6,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::system_packages;
 use crate::workspace::{Profile, Workspace, run};
+use crate::{system_packages, web};
 
 /// The baseline systems, and strace to count their sync calls. Each entry is a file path and the
 /// Debian package that provides it.
@@ -72,4 +72,18 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
         bench.arg("--data").arg(workspace.target.join("bench-data"));
     }
     run(&mut bench).context("some benchmarks did not complete")
+}
+
+/// Measures sending in Chromium, with and without encryption.
+///
+/// # Errors
+///
+/// Fails if a build fails, or a message is not sent.
+pub(crate) fn encryption(workspace: &Workspace) -> Result<()> {
+    system_packages::ensure_browsers()?;
+    // The browser's time is what counts, so the nodes need no release build.
+    let roost = workspace.prepare(Profile::Fast)?.build_roost()?;
+    let mut node = web::command(workspace, "node")?;
+    node.args(["--no-warnings", "bench/browser/encryption.mjs"]);
+    run(node.arg(roost).arg(web::build(workspace)?))
 }

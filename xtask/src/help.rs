@@ -34,6 +34,7 @@ Commands:
                     Fuzz one decoder, or all of them, for N seconds each [default: 60]
   bench [OPTIONS]   Benchmark the release build; see `bench --help`. --table writes the results to
                     docs/internals/performance.md
+  bench-encryption  Measure what encryption adds to sending in Chromium
   counts [--accept] Compare instruction counts of hot paths with node/instruction-counts.txt;
                     --accept updates that file
   dist [PART...]    Build the release packages, or only the parts `server`, `chart` or `sdk`, and

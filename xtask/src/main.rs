@@ -32,6 +32,7 @@ mod sdk;
 mod system_packages;
 mod tools;
 mod up;
+mod wasm;
 mod web;
 mod workspace;
 
@@ -68,6 +69,7 @@ fn main() -> ExitCode {
         ["fuzz", options @ ..] => {
             fast_workspace().and_then(|workspace| fuzz::run_with(&workspace, options))
         }
+        ["bench-encryption"] => Workspace::locate().and_then(|it| bench::encryption(&it)),
         ["bench", options @ ..] => {
             Workspace::locate().and_then(|workspace| bench::run_with(&workspace, options))
         }
