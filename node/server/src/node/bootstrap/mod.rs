@@ -16,7 +16,7 @@
 //! in `cluster.initial_nodes` or its disk was wiped. The node that receives its introduction
 //! requests admission from the meta shard (`controller/join_requests.rs`). A node that lost only
 //! its store (see `rebuild`) rejoins its old cluster and never creates a new one. Neither does a
-//! node that waits for a [restore](super::restore), except from that restore's plan.
+//! node that waits for a [restore](mod@super::restore), except from that restore's plan.
 
 mod decision;
 mod foreign_nodes;

@@ -5,7 +5,8 @@
 //! by the ack itself, the rest by `Trim` commands. A `Trim` row exists until the last batch is
 //! deleted.
 //!
-//! With server-side [`history`], an entry is also needed until it leaves the history window.
+//! With server-side [history](super::history), an entry is also needed until it leaves
+//! the history window.
 
 use roost_base::failpoints::{self, Failpoint};
 use roost_proto::storage::Ack;

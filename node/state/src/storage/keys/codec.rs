@@ -29,8 +29,9 @@ pub enum Key<'a> {
     /// Node, `5`: `storage.Number`, the number of syncs that this store has started. Overwritten by
     /// every sync. The store uses it to distinguish corruption from a torn tail.
     SyncMark,
-    /// Node, `6 column(1) length(2) start end`: `end` again, for a [section](section_of) with
-    /// deleted rows. Written by the store itself, and kept until they are purged from all files.
+    /// Node, `6 column(1) length(2) start end`: `end` again, for a
+    /// [section](crate::rows::section_of) with deleted rows. Written by the store itself,
+    /// and kept until they are purged from all files.
     DeletedRange(Column, &'a [u8]),
 
     /// Log, `R 1`: the vote (raft codec). Overwritten, and synced before responding.
