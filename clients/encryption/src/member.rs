@@ -39,13 +39,13 @@ pub(crate) struct Member {
 pub(crate) struct Device {
     /// The latest record. A restore of the server brings back older ones, whose prekeys are gone.
     pub(crate) record: Record,
-    pub(crate) standing: Standing,
+    pub(crate) state: DeviceState,
     /// The most recently used one is last.
     sessions: Vec<Session>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Standing {
+pub(crate) enum DeviceState {
     /// The server has listed the device since this epoch of the chat. Only such devices get keys.
     Listed { epoch: u64 },
     /// The device has sent a message, but is not known to be listed.
@@ -96,7 +96,7 @@ impl Member {
         self.retired.retain(is_alive);
         self.devices.retain_mut(|device| {
             device.sessions.retain(|session| is_alive(&session.id));
-            !(device.sessions.is_empty() && matches!(device.standing, Standing::Removed { .. }))
+            !(device.sessions.is_empty() && matches!(device.state, DeviceState::Removed { .. }))
         });
     }
 
@@ -110,7 +110,7 @@ impl Member {
         if self.find(fingerprint).is_none() {
             self.devices.push(Device {
                 record: record.clone(),
-                standing: Standing::Seen,
+                state: DeviceState::Seen,
                 sessions: Vec::new(),
             });
         }
@@ -127,7 +127,7 @@ impl Member {
 
     pub(crate) fn listed(&self) -> impl Iterator<Item = Fingerprint> {
         let devices = self.devices.iter();
-        let listed = devices.filter(|it| matches!(it.standing, Standing::Listed { .. }));
+        let listed = devices.filter(|it| matches!(it.state, DeviceState::Listed { .. }));
         listed.map(|device| device.record.fingerprint())
     }
 
@@ -142,7 +142,7 @@ impl Member {
         let me = identity.record.fingerprint();
         let mut keys = Vec::new();
         for device in &mut self.devices {
-            if matches!(device.standing, Standing::Listed { epoch: since } if since <= epoch)
+            if matches!(device.state, DeviceState::Listed { epoch: since } if since <= epoch)
                 && device.record.fingerprint() != me
             {
                 keys.extend(device.wrap(identity, account, secret));

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::format::{Key, Payload, Record, Secret, WrappedKeys};
 use crate::identity::Identity;
 use crate::keyring::{Keyring, Storage};
-use crate::member::{Member, Standing, Unwrapped};
+use crate::member::{DeviceState, Member, Unwrapped};
 use crate::trust::{Change, KEYS_AGE_MAX_MS, NO_RECIPIENT, Status, is_user};
 use crate::{base64_bytes, is_group};
 
@@ -243,9 +243,9 @@ impl<S: Storage> Keyring<'_, S> {
     ) -> Result<bool, S::Error> {
         let Incoming { chat: id, from, .. } = message;
         let is_first = member.digest.is_none() && member.devices.is_empty();
-        let is_new = match member.find(record.fingerprint()).map(|it| it.standing) {
-            Some(Standing::Listed { .. } | Standing::Seen) => false,
-            Some(Standing::Removed { at_ms }) => message.header.sent_at_ms > at_ms,
+        let is_new = match member.find(record.fingerprint()).map(|it| it.state) {
+            Some(DeviceState::Listed { .. } | DeviceState::Seen) => false,
+            Some(DeviceState::Removed { at_ms }) => message.header.sent_at_ms > at_ms,
             None => true,
         };
         if !member.commit(identity, record, unwrapped) {
@@ -266,7 +266,7 @@ impl<S: Storage> Keyring<'_, S> {
             self.announce(id, from, Change::NewDevice);
         }
         if is_new {
-            member.observe(record).standing = Standing::Seen;
+            member.observe(record).state = DeviceState::Seen;
             // The next lookup tells whether the device gets keys.
             (member.digest, chat.digest) = (member.digest.map(|_| 0), None);
         }

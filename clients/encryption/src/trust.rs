@@ -13,7 +13,7 @@ use crate::format::{ChatKeys, Fingerprint, Record};
 use crate::identity::Identity;
 use crate::is_group;
 use crate::keyring::{Keyring, Storage};
-use crate::member::{DEVICES_MAX, Member, Standing};
+use crate::member::{DEVICES_MAX, DeviceState, Member};
 
 const VERIFIED_ROW: &str = "verified";
 /// Maximum number of members of an encrypted group.
@@ -395,16 +395,16 @@ impl<S: Storage> Keyring<'_, S> {
         for record in records {
             let is_unknown = member.find(record.fingerprint()).is_none();
             let device = member.observe(record);
-            if !matches!(device.standing, Standing::Listed { .. }) {
-                has_new_device |= is_unknown || device.standing != Standing::Seen;
+            if !matches!(device.state, DeviceState::Listed { .. }) {
+                has_new_device |= is_unknown || device.state != DeviceState::Seen;
                 chat.epoch += 1;
-                device.standing = Standing::Listed { epoch: chat.epoch };
+                device.state = DeviceState::Listed { epoch: chat.epoch };
             }
         }
         for device in &mut member.devices {
-            let is_removed = matches!(device.standing, Standing::Removed { .. });
+            let is_removed = matches!(device.state, DeviceState::Removed { .. });
             if !is_removed && !listed.contains(&device.record.fingerprint()) {
-                device.standing = Standing::Removed { at_ms: self.now_ms };
+                device.state = DeviceState::Removed { at_ms: self.now_ms };
             }
         }
         // An account that becomes encrypted has an announcement of its own.
@@ -432,8 +432,8 @@ impl<S: Storage> Keyring<'_, S> {
         let mut member: Member = self.load(id, user)?.unwrap_or_default();
         member.digest = None;
         for device in &mut member.devices {
-            if matches!(device.standing, Standing::Listed { .. }) {
-                device.standing = Standing::Seen;
+            if matches!(device.state, DeviceState::Listed { .. }) {
+                device.state = DeviceState::Seen;
             }
         }
         self.save(id, user, &member)

@@ -1,4 +1,4 @@
-//! What a hostile server or group member can try. Each attempt is rejected or shown to the user.
+//! Attacks by a hostile server or group member. Each attempt is rejected or shown to the user.
 
 use prost::Message as _;
 use vodozemac::Curve25519PublicKey;

@@ -32,7 +32,7 @@ const HEADER_BYTES: usize = 5;
 type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 type Hook<T> = Option<Box<dyn FnMut(&mut T) + Send>>;
 
-/// What the proxy changes in the server's responses, and what it has seen of the requests.
+/// The proxy's changes to the server's responses, and the requests that it has seen.
 #[derive(Default)]
 pub(super) struct State {
     pub(super) on_welcome: Hook<v1::Welcome>,
