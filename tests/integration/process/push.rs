@@ -1,9 +1,9 @@
 //! Tests for push notifications to offline devices.
 
 use anyhow::{Context as _, Result, ensure};
-use futures::StreamExt as _;
+use futures::{Stream, StreamExt as _};
 use roost_client::wire::accounts::PushService;
-use roost_client::{Accounts, AttachOptions, Client, SendOptions, SendResult, Status};
+use roost_client::{Accounts, AttachOptions, Client, Incoming, SendOptions, SendResult, Status};
 use roost_dev_cluster::{PushNotification, SmsSink};
 use roost_test_harness::test_cluster::{Setup, TestCluster, with_timeout};
 
@@ -23,10 +23,24 @@ async fn send_to_bob(ann: &Client, urgent: bool) -> Result<SendResult> {
     Ok(response.await?)
 }
 
+async fn acknowledge(
+    phone: &Client,
+    entries: &mut (impl Stream<Item = Incoming> + Unpin),
+    count: usize,
+) -> Result<()> {
+    for _ in 0..count {
+        let entry = with_timeout(STEP_TIMEOUT, "a message", entries.next()).await?;
+        let cursor = entry.context("the client has stopped")?.cursor();
+        phone.ack(cursor);
+        with_timeout(STEP_TIMEOUT, "the ack to be committed", phone.acked(cursor)).await??;
+    }
+    Ok(())
+}
+
 /// An offline device gets one push notification, fetches its messages, and gets another
 /// notification for the next message, even if the push service fails temporarily. The test ends
 /// with an urgent message: its notification must arrive next, which proves that no extra
-/// notification was sent.
+/// notification was sent. An attached device is notified too, of a call that it does not acknowledge.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn offline_device_receives_push_notifications() -> Result<()> {
@@ -76,12 +90,7 @@ async fn offline_device_receives_push_notifications() -> Result<()> {
     )?;
     let mut entries = phone.entries();
     // The notice about the contact precedes the messages.
-    for _ in 0..3 {
-        let entry = with_timeout(STEP_TIMEOUT, "a message", entries.next()).await?;
-        let cursor = entry.context("the client has stopped")?.cursor();
-        phone.ack(cursor);
-        with_timeout(STEP_TIMEOUT, "the ack to be committed", phone.acked(cursor)).await??;
-    }
+    acknowledge(&phone, &mut entries, 3).await?;
     for response in [first, second] {
         let delivered = ann.wait_status(&response, Status::Delivered);
         with_timeout(STEP_TIMEOUT, "the delivery receipt", delivered).await??;
@@ -104,6 +113,21 @@ async fn offline_device_receives_push_notifications() -> Result<()> {
         .await?
             == notification(true)
     );
+
+    let options = cluster.client_options(&bob);
+    let phone = Client::connect(options.attach(AttachOptions::default()))?;
+    let mut entries = phone.entries();
+    acknowledge(&phone, &mut entries, 3).await?;
+    send_to_bob(&ann, true).await?;
+    with_timeout(STEP_TIMEOUT, "the call", entries.next()).await?;
+    // The server closes a session that acknowledges nothing for 30 s, and then notifies it anyway.
+    let push = with_timeout(
+        STEP_TIMEOUT / 3,
+        "the call's notification",
+        sink.next_push(),
+    );
+    ensure!(push.await? == notification(true));
+    phone.close().await;
     ann.close().await;
     cluster.finish().await
 }

@@ -8,7 +8,9 @@ use roost_proto::accounts::PushService;
 use roost_proto::peer::Authenticate;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::job::Job;
-use roost_proto::storage::{FinishJob, Register, RequestPin, SetPushTarget, Suspend};
+use roost_proto::storage::{
+    Ack, FinishJob, PushKind, Register, RequestPin, SetContact, SetPushTarget, Suspend,
+};
 
 use super::*;
 use crate::testing::{add, leader, messages, propose, replica_config};
@@ -152,4 +154,89 @@ async fn offline_device_gets_push_notification() {
         receiver.try_recv().is_err(),
         "only one push notification should be sent"
     );
+}
+
+/// An attached device may have a dead connection, so it is woken for a call that it does not
+/// acknowledge. That also holds if the call arrived under an earlier leader.
+#[tokio::test(start_paused = true)]
+async fn attached_device_is_woken_only_for_an_unacknowledged_call() {
+    // Whether the message is urgent, is acknowledged, and precedes the leader; the push's deadline.
+    for case @ (is_urgent, is_acked, is_earlier, deadline_s) in [
+        (true, false, false, Some(4)),
+        (true, false, true, Some(35)),
+        (true, true, false, None),
+        (false, false, false, None),
+    ] {
+        let Command::Send(mut send) = messages("bob", 1..=1) else {
+            unreachable!()
+        };
+        send.items[0].urgent = is_urgent;
+        let set_push = Command::SetPushTarget(SetPushTarget {
+            user: "bob".to_owned(),
+            by_device: 1,
+            service: PushService::Webhook.into(),
+            token: "phone".to_owned(),
+        });
+        let set_contact = Command::SetContact(SetContact {
+            user: "bob".to_owned(),
+            by_device: 1,
+            peer: send.from.clone(),
+            ..SetContact::default()
+        });
+        let group = leader().await;
+        let mut commands = vec![add("bob"), set_push, set_contact];
+        commands.extend(is_earlier.then(|| Command::Send(send.clone())));
+        propose(&group, commands).await;
+        let (external_jobs, mut receivers) = JobQueues::new();
+        let config = ReplicaConfig {
+            external_jobs,
+            ..replica_config(&group)
+        };
+        let replica = Replica::start(group.replica(), config);
+        let cursor = |seq| {
+            Some(v1::Cursor {
+                incarnation: 1,
+                seq,
+            })
+        };
+        let request = AttachRequest {
+            user: "bob".to_owned(),
+            device: 1,
+            cursor: cursor(0),
+            ..AttachRequest::default()
+        };
+        let (pushes, _session) = tokio::sync::mpsc::unbounded_channel();
+        let (link, bob) = (LinkId(1), UserId::parse("bob").unwrap());
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        (replica
+            .attach(request, DeliveryTarget { link, pushes })
+            .await)
+            .unwrap();
+        assert!(replica.delivery.is_attached(&bob, DeviceId(1)));
+        if !is_earlier {
+            replica.propose(Command::Send(send)).await.unwrap();
+            replica.apply_effects(Effects {
+                called_devices: vec![(bob.clone(), DeviceId(1))],
+                ..Effects::default()
+            });
+        }
+        if is_acked {
+            tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
+            let user = reader(&replica.view()).user(bob.to_ref()).unwrap().unwrap();
+            let ack = Ack {
+                user: "bob".to_owned(),
+                device: 1,
+                cursor: cursor(user.queue.last_seq()),
+                ..Ack::default()
+            };
+            replica.propose(Command::Ack(ack)).await.unwrap();
+        }
+        let wait = std::time::Duration::from_secs(deadline_s.unwrap_or(200));
+        let job = tokio::time::timeout(wait, receivers.push_webhook.recv()).await;
+        let kind = job.ok().flatten().map(|job| match job.job.job {
+            Some(Job::SendPush(push)) => push.kind(),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(kind, deadline_s.map(|_| PushKind::Call), "{case:?}");
+    }
 }

@@ -574,13 +574,14 @@ impl Replica {
             }
             let is_offline =
                 |(user, device): &(UserId, _)| !self.delivery.is_attached(user, *device);
-            let offline_devices: Vec<_> = effects
+            let candidates: Vec<_> = effects
                 .push_candidates
                 .iter()
                 .filter(|device| is_offline(device))
+                .chain(&effects.called_devices)
                 .collect();
-            if effects.has_external_job || !offline_devices.is_empty() {
-                self.push_scanner.add(offline_devices.into_iter().cloned());
+            if effects.has_external_job || !candidates.is_empty() {
+                self.push_scanner.add(candidates.into_iter().cloned());
                 self.job_added.notify_one();
             }
             status::record_effect_metrics(&effects);

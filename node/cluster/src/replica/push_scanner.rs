@@ -3,14 +3,17 @@
 //! Only the leader knows which devices are offline. The scanner is notified of new messages, and of
 //! devices that disconnect with messages still queued. A new leader has missed those events, so it
 //! scans all queues once.
+//!
+//! A connection can die silently, and a call is over before the server notices. An attached device
+//! therefore counts as offline if it does not acknowledge a call in time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use roost_base::ids::{DeviceId, UserId};
 use roost_proto::storage::{Device, DeviceRef, WakeDevices, command};
-use roost_state::shard::needs_push;
+use roost_state::shard::{needs_call_push, needs_push};
 use tokio::time::Instant;
 
 use super::{Error, Replica, reader};
@@ -24,6 +27,8 @@ const DEVICES_MAX: usize = 256;
 const QUEUES_PER_PAGE: usize = 1_024;
 /// Time that clients get to attach to a new leader before it scans the queues for offline devices.
 const ATTACH_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// Time that an attached device gets to acknowledge a call.
+const CALL_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct PushScanner(Mutex<State>);
@@ -31,6 +36,8 @@ pub(super) struct PushScanner(Mutex<State>);
 #[derive(Default)]
 struct State {
     pending: BTreeSet<(UserId, DeviceId)>,
+    /// The attached devices that have not acknowledged a call, with their deadlines.
+    called: BTreeMap<(UserId, DeviceId), Instant>,
     scan: Option<Scan>,
 }
 
@@ -77,16 +84,22 @@ impl PushScanner {
 
     async fn schedule_pending(&self, replica: &Replica) -> Result<(), Error> {
         self.scan_next_page(replica)?;
+        let overdue: BTreeSet<_> = {
+            let (mut state, now) = (self.0.lock(), Instant::now());
+            let overdue = state.called.extract_if(.., |_, deadline| *deadline <= now);
+            overdue.map(|(device, _)| device).collect()
+        };
+        self.add(overdue.iter().cloned());
         loop {
-            let devices: Vec<DeviceRef> = {
+            let devices: Vec<_> = {
                 let mut state = self.0.lock();
                 let pending = std::iter::from_fn(|| state.pending.pop_first());
-                pending.take(DEVICES_MAX).map(device_name).collect()
+                pending.take(DEVICES_MAX).collect()
             };
             if devices.is_empty() {
                 return Ok(());
             }
-            let wake = wake_command(replica, devices)?;
+            let wake = self.wake_command(replica, devices, &overdue)?;
             if !wake.devices.is_empty() {
                 replica.propose(command::Command::WakeDevices(wake)).await?;
             }
@@ -124,37 +137,46 @@ impl PushScanner {
         self.add(candidates);
         Ok(())
     }
-}
 
-/// Returns the command for those of `devices` that are offline and need a push notification.
-fn wake_command(replica: &Replica, devices: Vec<DeviceRef>) -> Result<WakeDevices, Error> {
-    let view = replica.view();
-    let now_ms = replica.clock.now_ms();
-    let reader = reader(&view);
-    let mut wake = WakeDevices::default();
-    for device in devices {
-        let Ok(user_id) = UserId::parse(&device.user) else {
-            continue;
-        };
-        let user = reader.user(user_id.to_ref());
-        let user = user.map_err(|error| replica.handle_read_error(error))?;
-        let user = user.unwrap_or_default();
-        let is_attached =
-            |row: &Device| replica.delivery.is_attached(&user_id, DeviceId(row.device));
-        let row = user.devices.iter().find(|row| row.device == device.device);
-        if row.is_some_and(|row| needs_push(&user, row, now_ms) && !is_attached(row)) {
-            if user.devices.iter().any(is_attached) {
-                wake.attached_users.push(device.user.clone());
+    /// Returns the command for those of `devices` that need a push notification now: they are
+    /// offline, or `overdue` with their acknowledgment of a call.
+    fn wake_command(
+        &self,
+        replica: &Replica,
+        devices: Vec<(UserId, DeviceId)>,
+        overdue: &BTreeSet<(UserId, DeviceId)>,
+    ) -> Result<WakeDevices, Error> {
+        let view = replica.view();
+        let now_ms = replica.clock.now_ms();
+        let reader = reader(&view);
+        let mut wake = WakeDevices::default();
+        for key in devices {
+            let (user_id, DeviceId(device)) = &key;
+            let user = reader.user(user_id.to_ref());
+            let user = user.map_err(|error| replica.handle_read_error(error))?;
+            let user = user.unwrap_or_default();
+            let is_attached =
+                |row: &Device| replica.delivery.is_attached(user_id, DeviceId(row.device));
+            let Some(row) = user.devices.iter().find(|row| row.device == *device) else {
+                continue;
+            };
+            let is_called = needs_call_push(&user, row, now_ms);
+            if !is_attached(row) && needs_push(&user, row, now_ms)
+                || is_called && overdue.contains(&key)
+            {
+                if user.devices.iter().any(is_attached) {
+                    wake.attached_users.push(user_id.to_string());
+                }
+                wake.devices.push(DeviceRef {
+                    user: user_id.to_string(),
+                    device: *device,
+                });
+            } else if is_called {
+                // The number of attachments limits this map.
+                let deadline = Instant::now() + CALL_ACK_TIMEOUT;
+                self.0.lock().called.entry(key).or_insert(deadline);
             }
-            wake.devices.push(device);
         }
-    }
-    Ok(wake)
-}
-
-fn device_name((user, device): (UserId, DeviceId)) -> DeviceRef {
-    DeviceRef {
-        user: user.to_string(),
-        device: device.0,
+        Ok(wake)
     }
 }

@@ -35,7 +35,7 @@ pub use accounts::settings::LINK_TTL_MS;
 pub use accounts::sms_budget::sms_count;
 pub use commands::state_machine::{BatchOutcome, Machine, UserShard};
 pub use delivery::media::ANY_READER;
-pub use delivery::push_eligibility::needs_push;
+pub use delivery::push_eligibility::{needs_call_push, needs_push};
 pub use delivery::push_jobs::TOKEN_BYTES_MAX;
 pub use delivery::webhooks::message_id;
 pub(crate) use engine::context::level_after;

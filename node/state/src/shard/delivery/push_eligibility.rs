@@ -6,8 +6,8 @@
 //! The shard does not track which devices are offline. For each new message it reports the devices
 //! that would need a push ([`Effects::push_candidates`](crate::shard::Effects::push_candidates)),
 //! and the leader proposes `WakeDevices` for those that are not attached
-//! ([`push_jobs`](super::push_jobs)). The recipient decides what a message causes:
-//! see [`decide`].
+//! ([`push_jobs`](super::push_jobs)), or that do not acknowledge a call. The recipient decides what
+//! a message causes: see [`decide`].
 
 use roost_base::ids::{DeviceId, UserId, UserRef};
 use roost_proto::storage::{Alert, Device, PushKind, SendPush, SilentRequest, User};
@@ -197,9 +197,11 @@ pub(crate) fn report_candidate(ctx: &mut Context<'_>, user: &Account<'_>, index:
     if needs_push(user, device, ctx.now())
         && let Ok(user_id) = UserId::parse(user.id.as_str())
     {
-        ctx.effects
-            .push_candidates
-            .push((user_id, DeviceId(device.device)));
+        let candidate = (user_id, DeviceId(device.device));
+        if needs_call_push(user, device, ctx.now()) {
+            ctx.effects.called_devices.push(candidate.clone());
+        }
+        ctx.effects.push_candidates.push(candidate);
     }
 }
 
@@ -324,14 +326,21 @@ pub fn needs_push(user: &User, device: &Device, now_ms: u64) -> bool {
     required_notification(user, device, now_ms).is_some() || needs_silent_push(user, device)
 }
 
+/// Whether a device has yet to acknowledge a call that may wake it. `now_ms` is shard time.
+#[must_use]
+pub fn needs_call_push(user: &User, device: &Device, now_ms: u64) -> bool {
+    (device.next_urgent_push_ms..user.push.urgent_until_ms).contains(&now_ms)
+        && user.push.urgent_seq > user.seen_seq(device)
+        && device.has_push
+        && !user.suspended
+}
+
 /// Returns the alert or call that must be scheduled for an offline device.
 pub(super) fn required_notification(user: &User, device: &Device, now_ms: u64) -> Option<PushKind> {
     if !device.has_push || user.suspended {
         return None;
     }
-    let is_urgent =
-        user.push.urgent_seq > user.seen_seq(device) && now_ms < user.push.urgent_until_ms;
-    if is_urgent && now_ms >= device.next_urgent_push_ms {
+    if needs_call_push(user, device, now_ms) {
         return Some(PushKind::Call);
     }
     let covered_seq = match device.push_job {

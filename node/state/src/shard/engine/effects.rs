@@ -23,6 +23,8 @@ pub struct Effects {
     pub reattach: Vec<UserId>,
     /// Devices that need a push notification if they are offline.
     pub push_candidates: Vec<(UserId, DeviceId)>,
+    /// Devices that need a push notification for a new call unless they acknowledge it in time.
+    pub called_devices: Vec<(UserId, DeviceId)>,
     /// Whether a new external job is due.
     pub has_external_job: bool,
     /// Number of receipts dropped because of the size limit or their age, possibly before a device
