@@ -66,6 +66,7 @@ pub(crate) fn ensure_test_tools() -> Result<()> {
             "/usr/lib/nginx/modules/ngx_stream_module.so",
         ),
         ("haproxy", "/usr/sbin/haproxy"),
+        ("coturn", "/usr/bin/turnserver"),
         ("libeatmydata1", &eatmydata),
     ];
     let commands = commands.map(|(package, command, args)| {

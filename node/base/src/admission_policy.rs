@@ -27,7 +27,7 @@ pub enum Budget {
     Messages = 1,
     /// Queue entries and ephemeral events that a user generates for group members and contacts.
     FanOut = 2,
-    /// Reads, and all steps of an upload except the first.
+    /// Reads, requests for call servers, and all steps of an upload except the first.
     Requests = 3,
     /// Writes to the user's own account and groups.
     Changes = 4,

@@ -5,8 +5,11 @@ use std::sync::{Arc, OnceLock};
 use roost_base::metrics;
 use roost_cluster::context::NodeContext;
 use roost_cluster::router::client_errors;
+use roost_proto::accounts::CallServers;
 use roost_proto::v1::{Code, Error};
 
+use crate::accounts::Identity;
+use crate::calls::IceServers;
 use crate::media::Media;
 use crate::session::Sessions;
 
@@ -16,6 +19,7 @@ use crate::session::Sessions;
 pub struct ServiceHandle {
     /// State shared by all components of this node.
     pub context: Arc<NodeContext>,
+    ice_servers: IceServers,
     sessions: OnceLock<Arc<Sessions>>,
     media: OnceLock<Arc<Media>>,
 }
@@ -23,9 +27,10 @@ pub struct ServiceHandle {
 impl ServiceHandle {
     /// Creates an uninitialized handle.
     #[must_use]
-    pub fn new(context: Arc<NodeContext>) -> Self {
+    pub fn new(context: Arc<NodeContext>, ice_servers: IceServers) -> Self {
         Self {
             context,
+            ice_servers,
             sessions: OnceLock::new(),
             media: OnceLock::new(),
         }
@@ -51,6 +56,15 @@ impl ServiceHandle {
         const NOT_READY: &str = "the node is waiting for its cluster; see /readyz";
         let not_ready = || client_errors::throttled(Code::Unavailable, NOT_READY, 0);
         self.sessions.get().ok_or_else(not_ready)
+    }
+
+    /// Returns the STUN and TURN servers for a user's call.
+    ///
+    /// # Errors
+    /// See [`Self::sessions`] and [`IceServers::get`].
+    pub async fn call_servers(&self, identity: &Identity) -> Result<CallServers, Error> {
+        let limiter = &self.sessions()?.limiter;
+        self.ice_servers.get(limiter, identity).await
     }
 
     /// Checks whether clients may be routed to this node, and updates the readiness metric.

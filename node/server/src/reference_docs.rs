@@ -97,6 +97,7 @@ fn format_settings() -> String {
         ("sms", Sms::documentation()),
         ("media", Media::documentation()),
         ("push", Push::documentation()),
+        ("calls", roost_base::config::Calls::documentation()),
         ("log", Log::documentation()),
     ];
     let defaults = Table::try_from(Config::default()).expect("the defaults are a table");

@@ -2,12 +2,12 @@
 
 use roost_messaging::accounts::Identity;
 
-use crate::context::{Failure, Xmpp, resolve_user};
+use crate::context::{Failure, Xmpp, resolve_user, to_failure};
 use crate::muc::RoomRequest;
 use crate::pubsub::PubsubRequest;
 use crate::roster_blocklist_vcard::RosterRequest;
 use crate::xml::Element;
-use crate::{http_upload, muc, ns, pubsub, roster_blocklist_vcard};
+use crate::{external_services, http_upload, muc, ns, pubsub, roster_blocklist_vcard};
 
 /// Features that the server advertises (XEP-0030).
 const FEATURES: [&str; 9] = [
@@ -79,6 +79,8 @@ pub(crate) enum ClusterRequest {
     ListRooms,
     /// A request for an upload slot (XEP-0363).
     UploadSlot(Element),
+    /// A request for the STUN and TURN servers (XEP-0215).
+    CallServers(Element),
 }
 
 /// Parses an IQ's payload. Returns `None` if the server does not support it.
@@ -116,6 +118,9 @@ pub(crate) fn parse(
         (Server(domains), "get", ns::DISCO_ITEMS, "query") => {
             let item = |domain| Element::new(ns::DISCO_ITEMS, "item").with("jid", domain);
             respond(Element::new(ns::DISCO_ITEMS, "query").with_children(domains.iter().map(item)))
+        }
+        (Server(_) | OwnAccount, "get", ns::EXTERNAL_SERVICES, "services" | "credentials") => {
+            IqAction::Cluster(ClusterRequest::CallServers(payload.clone()))
         }
         (OtherAccount(address), "get", ns::DISCO_ITEMS, "query") => {
             pubsub_action(PubsubRequest::Topics(address.to_owned()))
@@ -178,6 +183,12 @@ pub(crate) async fn handle(
         ClusterRequest::UploadSlot(request) => http_upload::create_slot(xmpp, identity, &request)
             .await
             .map(Some),
+        ClusterRequest::CallServers(request) => {
+            let servers = xmpp.services.call_servers(identity).await;
+            let response = external_services::response(&request, &servers.map_err(to_failure)?);
+            let missing = || ("item-not-found", "no such server".to_owned());
+            response.map(Some).ok_or_else(missing)
+        }
     }
 }
 
@@ -192,7 +203,8 @@ fn disco_info(target: IqTarget<'_>) -> Element {
     let query = Element::new(ns::DISCO_INFO, "query");
     if let IqTarget::Server(_) = target {
         let server = identity("server", "im").with("name", "Roost");
-        return query.with_child(server).with_children(features);
+        let external_services = feature(ns::EXTERNAL_SERVICES.to_owned());
+        return (query.with_child(server).with_children(features)).with_child(external_services);
     }
     let pubsub_features = PUBSUB_FEATURES.into_iter();
     let pubsub_features = pubsub_features.map(|name| feature(format!("{}#{name}", ns::PUBSUB)));

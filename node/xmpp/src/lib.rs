@@ -19,8 +19,8 @@
 //! - [`replies_and_edits`] translates replies, reactions, edits and deletions, and [`message_ids`]
 //!   finds the message that they refer to.
 //! - [`iq`] parses IQ requests to the server. [`roster_blocklist_vcard`] handles the requests for
-//!   contacts, [`pubsub`] those for published items, and [`muc`] those for groups. [`vcard`] and
-//!   [`data_forms`] build parts of the responses.
+//!   contacts, [`pubsub`] those for published items, and [`muc`] those for groups. [`vcard`],
+//!   [`data_forms`] and [`external_services`] build parts of the responses.
 //! - For stream management (XEP-0198), [`inbound_stanza_tracker`] counts the client's stanzas that
 //!   have been fully handled, and [`unacked`] tracks the stanzas that the client has not
 //!   acknowledged.
@@ -33,6 +33,7 @@ mod addressing;
 mod context;
 mod data_forms;
 mod element_allowlist;
+mod external_services;
 mod forwarded_iqs;
 mod group_sequencer;
 mod http_upload;

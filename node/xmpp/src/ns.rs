@@ -17,6 +17,7 @@ pub(crate) const DELAY: &str = "urn:xmpp:delay";
 pub(crate) const DIRECT_INVITATIONS: &str = "jabber:x:conference";
 pub(crate) const DISCO_INFO: &str = "http://jabber.org/protocol/disco#info";
 pub(crate) const DISCO_ITEMS: &str = "http://jabber.org/protocol/disco#items";
+pub(crate) const EXTERNAL_SERVICES: &str = "urn:xmpp:extdisco:2";
 pub(crate) const FALLBACK: &str = "urn:xmpp:fallback:0";
 pub(crate) const FILE: &str = "urn:xmpp:file:metadata:0";
 pub(crate) const FILE_SHARING: &str = "urn:xmpp:sfs:0";

@@ -10,6 +10,7 @@ mod admin;
 mod backend_api;
 mod backup_restore_proptest;
 mod backups;
+mod call_relay;
 mod chat_model;
 mod clock_skew;
 mod command_line;

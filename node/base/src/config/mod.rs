@@ -9,6 +9,7 @@
 //! sets for a Service named roost) are ignored.
 
 mod derived;
+mod ice_url;
 mod memory_defaults;
 mod reload;
 mod settings;
@@ -19,11 +20,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+pub use ice_url::IceUrl;
 use ipnet::IpNet;
 pub use reload::{RELOADABLE_SETTINGS, ReloadOutcome};
 use reqwest::Url;
 pub use settings::{
-    Advertise, App, BODY_BYTES_MAX, BeforeSend, Cluster, Config, Documentation, Forwarding,
+    Advertise, App, BODY_BYTES_MAX, BeforeSend, Calls, Cluster, Config, Documentation, Forwarding,
     HookFailure, Listen, Log, LogFormat, Media, Proxy, Push, Queue, Raft, Session, Sms,
     SmsProvider, Storage, Tls, Token, Web, Xmpp,
 };

@@ -139,6 +139,8 @@ section! {
         sms: Sms = Sms::default();
         /// Push notifications.
         push: Push = Push::default();
+        /// Relays for voice and video calls.
+        calls: Calls = Calls::default();
         /// Images and other files.
         media: Media = Media::default();
         /// Logging to standard error.
@@ -504,6 +506,19 @@ section! {
         webhook_url: String = String::new();
         /// File containing the key that signs push webhook requests.
         webhook_secret_file: PathBuf = PathBuf::new();
+    }
+}
+
+section! {
+    /// The STUN and TURN servers for [voice and video calls](../operate/calls.md). Without them,
+    /// calls connect only between devices that reach each other directly.
+    Calls {
+        /// The servers' URLs (RFC 7064 and 7065), such as `turn:turn.example:3478?transport=udp` or
+        /// `turns:turn.example:443`.
+        urls: Vec<String> = Vec::new();
+        /// File containing the secret that the TURN servers share with Roost: coturn's
+        /// `static-auth-secret`. Read at startup.
+        secret_file: PathBuf = PathBuf::new();
     }
 }
 

@@ -306,6 +306,15 @@ fn sms_provider_requires_complete_settings() {
 }
 
 #[test]
+fn only_a_relay_requires_a_secret() {
+    load("", &[], &["calls.urls=stun:a.example"]).expect("STUN has no credentials");
+    let error = load_error("", &[], &["calls.urls=stun:a.example,turn:a.example"]);
+    assert!(error.contains("calls.secret_file is empty"), "{error}");
+    let error = load_error("", &[], &["calls.urls=turn://a.example"]);
+    assert!(error.contains("calls.urls must be URLs"), "{error}");
+}
+
+#[test]
 fn dump_round_trips() {
     let text = "[cluster]\ntokens = [\"secret-word\"]\nshards = 4\n[log]\nformat = \"json\"";
     let config = load(text, &[], &[]).expect("the config should be valid");

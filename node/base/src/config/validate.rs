@@ -6,7 +6,7 @@ use std::path::Path;
 use reqwest::Url;
 use tracing_subscriber::EnvFilter;
 
-use super::{Cluster, Config, Error, Forwarding, SmsProvider};
+use super::{Cluster, Config, Error, Forwarding, IceUrl, SmsProvider};
 
 impl Config {
     /// Validates that a node can run with this config.
@@ -69,7 +69,25 @@ impl Config {
             )?;
         }
         self.validate_sms()?;
+        self.validate_calls()?;
         self.validate_push()
+    }
+
+    fn validate_calls(&self) -> Result<(), Error> {
+        for url in self.calls.urls.iter().map(|url| IceUrl::parse(url)) {
+            require(
+                url.is_some(),
+                "calls.urls",
+                "must be URLs like stun:HOST, turn:HOST:3478?transport=udp or turns:HOST:443",
+            )?;
+            require(
+                !(url.is_some_and(|url| url.is_relay())
+                    && self.calls.secret_file.as_os_str().is_empty()),
+                "calls.secret_file",
+                "is empty; specify a file that contains the TURN server's static-auth-secret",
+            )?;
+        }
+        Ok(())
     }
 
     fn validate_log(&self) -> Result<(), Error> {

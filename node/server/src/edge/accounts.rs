@@ -11,16 +11,16 @@ use roost_messaging::audit::Auditor;
 use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::accounts::accounts_server::Accounts;
 use roost_proto::accounts::{
-    AddPasswordDeviceRequest, BlockedList, ChangeGroupRequest, ChangeGroupResponse, ChatKeys,
-    ContactList, CreateGroupInviteRequest, CreateGroupRequest, CreateLinkCodeRequest,
+    AddPasswordDeviceRequest, BlockedList, CallServers, ChangeGroupRequest, ChangeGroupResponse,
+    ChatKeys, ContactList, CreateGroupInviteRequest, CreateGroupRequest, CreateLinkCodeRequest,
     DeleteAccountRequest, DeleteAccountResponse, DeviceList, FindContactsRequest, FoundContacts,
-    GetGroupReceiptsRequest, GetGroupRequest, GetKeysRequest, GetProfileRequest,
-    GetProfilesRequest, Group, GroupInvite, GroupList, GroupReceipts, JoinGroupRequest, LinkCode,
-    LinkDeviceRequest, ListBlockedRequest, ListChatStatesRequest, ListContactsRequest,
-    ListDevicesRequest, ListGroupsRequest, MergeChatStatesResponse, PasswordDevice, Profile,
-    Profiles, PublishKeysRequest, PublishKeysResponse, Registration, RemoveDeviceRequest,
-    RemoveDeviceResponse, RenameDeviceRequest, RenameDeviceResponse, ReportResponse,
-    RequestPinRequest, RequestPinResponse, SetBlockedRequest, SetBlockedResponse,
+    GetCallServersRequest, GetGroupReceiptsRequest, GetGroupRequest, GetKeysRequest,
+    GetProfileRequest, GetProfilesRequest, Group, GroupInvite, GroupList, GroupReceipts,
+    JoinGroupRequest, LinkCode, LinkDeviceRequest, ListBlockedRequest, ListChatStatesRequest,
+    ListContactsRequest, ListDevicesRequest, ListGroupsRequest, MergeChatStatesResponse,
+    PasswordDevice, Profile, Profiles, PublishKeysRequest, PublishKeysResponse, Registration,
+    RemoveDeviceRequest, RemoveDeviceResponse, RenameDeviceRequest, RenameDeviceResponse,
+    ReportResponse, RequestPinRequest, RequestPinResponse, SetBlockedRequest, SetBlockedResponse,
     SetContactRequest, SetContactResponse, SetProfileResponse, SetPushTargetRequest,
     SetPushTargetResponse, SetRegistrationLockRequest, SetRegistrationLockResponse, SignOutRequest,
     SignOutResponse, SubscribeRequest, SubscribeResponse, TokenLoginRequest, TokenLoginResponse,
@@ -247,6 +247,14 @@ impl Accounts for AccountsService {
     ) -> Result<Response<ChatKeys>, Status> {
         let (accounts, caller, request) = self.authenticate(request).await?;
         to_response(accounts.get_keys(&caller, request).await)
+    }
+
+    async fn get_call_servers(
+        &self,
+        request: Request<GetCallServersRequest>,
+    ) -> Result<Response<CallServers>, Status> {
+        let (_, caller, _) = self.authenticate(request).await?;
+        to_response(self.services.call_servers(&caller).await)
     }
 
     async fn list_chat_states(

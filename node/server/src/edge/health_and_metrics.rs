@@ -260,7 +260,10 @@ mod tests {
         let (release, blocked) = mpsc::channel::<()>();
         node.block_on(async {
             let replicas = replicas(&Arc::new(MockPeers::new(|_, _| None)));
-            let services = Arc::new(ServiceHandle::new(Arc::clone(&replicas.context)));
+            let services = Arc::new(ServiceHandle::new(
+                Arc::clone(&replicas.context),
+                Default::default(),
+            ));
             port.unwrap().serve(services, CancellationToken::new());
         });
         drop(node.spawn(async move { blocked.recv() }));

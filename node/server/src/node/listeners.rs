@@ -14,6 +14,7 @@ use roost_cluster::peer::server::Server;
 use roost_cluster::peer::{LinkLimits, Timeouts};
 use roost_cluster::tls::public_certificate::Certificate;
 use roost_messaging::audit::Auditor;
+use roost_messaging::calls::IceServers;
 use roost_messaging::media::{Bucket, Media};
 use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::HELLO_TIMEOUT;
@@ -150,10 +151,11 @@ impl Listeners {
         ports: Ports,
         bootstrap: &Arc<Bootstrap>,
         certificate: Option<&Arc<Certificate>>,
+        ice_servers: IceServers,
     ) -> Self {
         let context = &bootstrap.context;
         let shutdown = &context.shutdown;
-        let service_handle = Arc::new(ServiceHandle::new(Arc::clone(context)));
+        let service_handle = Arc::new(ServiceHandle::new(Arc::clone(context), ice_servers));
         let mut tasks = JoinSet::new();
         let peers = Server::new(
             Arc::clone(bootstrap) as Arc<_>,

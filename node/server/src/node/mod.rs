@@ -108,6 +108,7 @@ pub async fn run(
         sms_provider,
         push_services,
         hook,
+        ice_servers,
         bucket,
     } = preflight(&config).await?;
     create_data_dir(&config.data_dir)?;
@@ -137,7 +138,7 @@ pub async fn run(
     tracing::info!(node = %context.node_id, name = config.name, "node starting");
 
     let local_client = ports.local_client;
-    let listeners = Listeners::start(ports, &bootstrap, certificate.as_ref()).await;
+    let listeners = Listeners::start(ports, &bootstrap, certificate.as_ref(), ice_servers).await;
     if let Some(certificate) = certificate.clone() {
         let node = Arc::clone(context);
         let report = move |warning| report_certificate(&node.health, warning);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use roost_base::config::Config;
 use roost_cluster::tls::public_certificate::Certificate;
+use roost_messaging::calls::IceServers;
 use roost_messaging::media::Bucket;
 use roost_messaging::webhooks::before_send::BeforeSendHook;
 use roost_messaging::{push, sms};
@@ -18,6 +19,7 @@ pub struct Resources {
     pub(super) sms_provider: Option<sms::Provider>,
     pub(super) push_services: push::PushClients,
     pub(super) hook: Option<BeforeSendHook>,
+    pub(super) ice_servers: IceServers,
     pub(super) bucket: Option<Bucket>,
 }
 
@@ -31,6 +33,7 @@ pub async fn preflight(config: &Config) -> anyhow::Result<Resources> {
         sms_provider: sms::Provider::load(&config.sms)?,
         push_services: push::PushClients::load(&config.push)?,
         hook: BeforeSendHook::load(&config.before_send)?,
+        ice_servers: IceServers::load(&config.calls)?,
         bucket: Bucket::open(&config.media).context("failed to open media.bucket")?,
     })
 }
