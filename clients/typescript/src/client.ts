@@ -48,6 +48,7 @@ import type {
 
 export { isAppUser, toAppAddress, toAppId, toRoostId, userIdFromToken } from './app_ids.js'
 export { getText, isImage, mediaKind } from './core/body.js'
+export { type CallEntry, getCallEntry } from './core/call_entry.js'
 export { isEmoji, WAVEFORM_LENGTH_MAX } from './core/content.js'
 export * from './core/errors.js'
 export { PASSPHRASE_LENGTH_MIN } from './core/history_state.js'

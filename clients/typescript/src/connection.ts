@@ -11,7 +11,7 @@ import type { AccountsClient } from './accounts.js'
 import { Views } from './client/views.js'
 import { toOutgoing, tryDecode } from './core/body.js'
 import { canEncrypt, confirmUnreadable } from './core/encryption.js'
-import { SYSTEM_CHAT } from './core/ids.js'
+import { CALL_SIGNAL_PREFIX, SYSTEM_CHAT } from './core/ids.js'
 import { applyEntries } from './core/inbox.js'
 import { applySendResponse, prepareMessages } from './core/outbox.js'
 import { applyReceipts } from './core/receipts.js'
@@ -98,6 +98,8 @@ export class Connection {
   #hasFailed = false
   #writeQueue: Promise<void> = Promise.resolve()
   #acknowledgedCursor?: Cursor
+  /** The seq at which the backlog ends, until it has been stored. */
+  #backlogSeq? = Infinity
   /** Whether the last acknowledgment listed unreadable entries. */
   #hasUnreadable = false
   #timer: ReturnType<typeof setTimeout>
@@ -125,6 +127,11 @@ export class Connection {
       const frame = tryDecode(ServerFrameSchema, new Uint8Array(data))
       this.#runEffects(frame ? this.#session.receive(frame, Date.now()) : [{ type: 'ended' }])
     }
+  }
+
+  /** Whether the session is open, and has stored everything that was queued when it began. */
+  get isCaughtUp(): boolean {
+    return this.#state === 'open' && this.#backlogSeq === undefined
   }
 
   /** Sends a chat's pending messages and read mark. */
@@ -230,16 +237,24 @@ export class Connection {
     this.#state = 'open'
     this.#acknowledgedCursor = welcome.cursor && fromWire(welcome.cursor)
     this.#enqueue(async () => {
-      const wasRestored = await this.#writer.write(async (tx) => {
+      const [wasRestored, cursor] = await this.#writer.write(async (tx) => {
         const wasRestored = await applyWelcome(tx, login.user, welcome, nowMs)
         await this.#keys?.keyring.startSession(tx, welcome)
-        return wasRestored
+        return [wasRestored, await getMetadata(tx, 'cursor')] as const
       })
+      this.#backlogSeq = Number(welcome.lastSeq)
+      this.#advanceBacklog(Math.max(cursor?.seq ?? 0, Number(welcome.cursor?.seq ?? 0)))
       if (wasRestored) onTransfersChanged()
       broadcast({ type: 'account' })
     })
     this.flushAll()
     onOpened(welcome)
+  }
+
+  #advanceBacklog(storedSeq: number): void {
+    if (this.#backlogSeq === undefined || storedSeq < this.#backlogSeq) return
+    this.#backlogSeq = undefined
+    if (this.isCaughtUp) this.#options.broadcast({ type: 'caught-up' })
   }
 
   #handleEphemeral({ from, device, event }: EphemeralEvent): void {
@@ -277,7 +292,7 @@ export class Connection {
   async #prepare(to: string, messages: OutgoingMessage[]): Promise<void> {
     if (this.#state === 'ended') return
     const { ready, isWaiting } = await this.#writer.write((tx) =>
-      prepareMessages(tx, messages, this.#keys?.keyring.sealer(tx)),
+      prepareMessages(tx, messages, Date.now(), this.#keys?.keyring.sealer(tx)),
     )
     // The next `flushChat` submits these again, if they are still in the outbox.
     const others = messages.filter(({ id }) => !ready.some((message) => message.id === id))
@@ -310,6 +325,7 @@ export class Connection {
     for (const chat of readChats) this.#pendingReadMarks.add(chat)
     this.#runEffects([this.#session.acknowledge(cursor, unreadable)])
     for (const message of messages) if (message) broadcast({ type: 'message', message })
+    this.#advanceBacklog(cursor.seq)
     onTransfersChanged()
   }
 
@@ -371,8 +387,10 @@ export class Connection {
 }
 
 /** Whether a row is encrypted in an encrypted chat. History signals have their own encryption. */
-const hasContent = ({ statusOf, kind, relatesTo }: OutboxRow): boolean =>
-  !statusOf && kind !== Kind.DATA && relatesTo?.relation !== Relation.DELETION
+const hasContent = ({ id, statusOf, kind, relatesTo }: OutboxRow): boolean =>
+  !statusOf &&
+  (kind !== Kind.DATA || id.startsWith(CALL_SIGNAL_PREFIX)) &&
+  relatesTo?.relation !== Relation.DELETION
 
 /** Whether only the user's other devices may learn that a chat was read. */
 const isReadPrivately = ({ id, isMessageRequest }: ChatRow): boolean =>

@@ -219,6 +219,7 @@ export class Reconnector {
           ? { type: 'storeFailed', ...this.#storeError }
           : state,
     })
+    if (this.#connection?.isCaughtUp) this.#options.broadcast({ type: 'caught-up' })
   }
 
   sendTyping(chat: string, isTyping: boolean): void {

@@ -8,14 +8,17 @@
  * token in the store.
  */
 
+import type { StoreEvent } from './core/derived.js'
 import type { RoostEvent } from './core/types.js'
 
 /** A message between the tabs of one browser. */
 export type TabMessage =
-  | Extract<
-      RoostEvent,
-      { type: 'changed' | 'message' | 'failed' | 'history' | 'typing' | 'progress' | 'connection' }
-    >
+  | StoreEvent
+  | Extract<RoostEvent, { type: 'message' | 'history' | 'typing' | 'progress' | 'connection' }>
+  /** The session has stored everything that was queued when it began. */
+  | { type: 'caught-up' }
+  /** Asks the leader to check its connection. */
+  | { type: 'reconnect' }
   /** This chat may have messages or a read mark to send. Without one, there may be fetches. */
   | { type: 'flush'; chat?: string }
   /** A tab signed in or out, or the account's details have changed. */

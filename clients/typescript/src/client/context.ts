@@ -71,6 +71,10 @@ export class ClientContext {
   readonly presence: Presence
   /** Completes the sign-outs that the server has not confirmed. */
   readonly signOuts: StepRunner
+  /** Called when the device's call or `isCaughtUp` has changed. */
+  readonly callListeners = new Set<() => void>()
+  /** Whether the current session has stored everything that was queued when it began. */
+  isCaughtUp = false
   readonly #closed = new AbortController()
   readonly #listeners = new Set<(event: RoostEvent) => void>()
   #credentials?: Credentials
@@ -325,6 +329,7 @@ export class ClientContext {
 
   #setConnection(state: ConnectionState): void {
     this.#connection = state
+    this.isCaughtUp &&= state.type === 'online'
     if (this.#account && this.#isRejected()) this.#setAccount({ ...this.#account, isRemoved: true })
     if (state.type !== 'online')
       for (const user of this.presence.forgetAll())
@@ -387,6 +392,15 @@ export class ClientContext {
         )
       case 'flush':
         this.#reconnector?.flushChat(message.chat)
+        return
+      case 'reconnect':
+        this.reconnect()
+        return
+      case 'call':
+      case 'caught-up':
+        if (message.type === 'caught-up') this.isCaughtUp = true
+        else if (message.chat) this.#reconnector?.flushChat(message.chat)
+        for (const listener of this.callListeners) listener()
         return
       case 'history':
         this.#reconnector?.scheduleHistory()

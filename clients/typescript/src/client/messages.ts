@@ -5,6 +5,7 @@
 
 import { getText, mediaKind } from '../core/body.js'
 import { DeviceRemovedError, InvalidError, NotSignedInError } from '../core/errors.js'
+import { CALL_SIGNAL_PREFIX } from '../core/ids.js'
 import { deleteMessage, getOrCreateChat, messagePages } from '../core/messages.js'
 import { inOrder } from '../core/order.js'
 import { enqueueMessage, enqueueResend, type LoadedDraft } from '../core/outbox.js'
@@ -133,7 +134,8 @@ export function pendingCount(context: ClientContext): Promise<number> {
   return context.store.read(async (tx) => {
     const [outboxRows, transfers] = [await tx.scan('outbox'), await tx.scan('transfers')]
     return (
-      outboxRows.filter(({ statusOf }) => !statusOf).length +
+      outboxRows.filter(({ id, statusOf }) => !statusOf && !id.startsWith(CALL_SIGNAL_PREFIX))
+        .length +
       transfers.filter(({ type }) => type === 'upload').length +
       ((await getMetadata(tx, 'unsyncedChats'))?.length ?? 0)
     )

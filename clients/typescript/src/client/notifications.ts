@@ -46,6 +46,8 @@ export function take(context: ClientContext, isComplete: boolean): Promise<SyncR
 export async function sync(context: ClientContext, timeoutMs: number): Promise<SyncResult> {
   const deadlineMs = performance.now() + timeoutMs
   let idleMs = IDLE_MS.first
+  // A push suggests that the connection of an open tab has died.
+  context.election.broadcast({ type: 'reconnect' })
   const unsubscribe = context.subscribe((event) => {
     if (event.type === 'changed' && event.messages.length > 0) idleMs = IDLE_MS.later
   })

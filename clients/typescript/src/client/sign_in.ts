@@ -3,6 +3,7 @@
 import { fetchAccount } from '../account_sync.js'
 import { createAccountsClient, isDeviceRemovedCode, isFinal } from '../accounts.js'
 import { userIdFromToken } from '../app_ids.js'
+import { updateCall } from '../core/calls.js'
 import { InvalidError, NotSignedInError, ServerError } from '../core/errors.js'
 import { isAddress } from '../core/ids.js'
 import { addSystemNotice } from '../core/inbox.js'
@@ -15,6 +16,7 @@ import { type ClientContext, isSameDevice } from './context.js'
 
 /** Timeout for removing the device from its account on sign-out. */
 const SIGN_OUT_TIMEOUT_MS = 5_000
+const END_CALL_TIMEOUT_MS = 2_000
 
 const WRONG_USER_MESSAGE =
   'this store belongs to another user: use a separate store for each user, or sign out first'
@@ -89,11 +91,29 @@ export async function signInWithToken(
 export async function signOut(context: ClientContext): Promise<boolean> {
   await context.readAccount().catch(console.warn)
   const { credentials } = context
+  if (credentials) await endCall(context).catch(console.warn)
   if (!credentials || context.account?.isRemoved || (await removeDevice(context, credentials)))
     return context.wipe(credentials).then(() => true)
   const { user, device, key } = credentials
   await context.wipe(credentials, { user, device, keyHash: await sha256(key) })
   return false
+}
+
+/** Ends this device's call, and waits briefly for the server, so that the other devices learn of it. */
+async function endCall(context: ClientContext): Promise<void> {
+  const call = await context.store.read((tx) => getMetadata(tx, 'call'))
+  if (!call?.tab) return
+  const input = { type: 'end', call, reason: 'hungUp' } as const
+  await context.update(undefined, (tx, account) => updateCall(tx, account, input, Date.now()))
+  const range = { first: [call.chat], last: [call.chat, Infinity] }
+  for (
+    const deadlineMs = performance.now() + END_CALL_TIMEOUT_MS;
+    performance.now() < deadlineMs;
+  ) {
+    const event = context.nextEvent(deadlineMs - performance.now())
+    if ((await context.store.read((tx) => tx.count('outbox', range))) === 0) return event.cancel()
+    await event.arrival
+  }
 }
 
 /** Makes the oldest sign-out known to the server. Returns false if there is none. */

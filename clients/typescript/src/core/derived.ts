@@ -5,7 +5,7 @@
  */
 
 import { StorageError } from './errors.js'
-import { isGroup, SYSTEM_CHAT } from './ids.js'
+import { CALL_SIGNAL_PREFIX, isGroup, SYSTEM_CHAT } from './ids.js'
 import { newestFirst } from './messages.js'
 import { sameName, toTrustedName } from './names.js'
 import { inOrder, newestPlaced, placeAfter, toHex, toSortKey } from './order.js'
@@ -19,11 +19,14 @@ import type {
   Tables,
   WriteTransaction,
 } from './store.js'
-import type { Failure, RoostEvent } from './types.js'
+import type { RoostEvent } from './types.js'
 import { unreadIn } from './unread.js'
 
 /** The events that follow from a transaction. */
-export type StoreEvent = Extract<RoostEvent, { type: 'changed' | 'failed' }>
+export type StoreEvent =
+  | Extract<RoostEvent, { type: 'changed' | 'failed' }>
+  /** The device's call has changed, or has queued a signal for `chat`. */
+  | { type: 'call'; chat?: string }
 
 /** Returns a store that maintains the derived fields, and fails with `StorageError`. */
 export function withDerivedFields(store: Store, onEvent: (event: StoreEvent) => void): Store {
@@ -71,7 +74,8 @@ class TrackedTransaction implements WriteTransaction {
   readonly #messages = new Map<string, Set<number>>()
   readonly #profiles = new Set<string>()
   readonly #groups = new Set<string>()
-  readonly #failures: Failure[] = []
+  /** The events besides `changed`. */
+  readonly #events: StoreEvent[] = []
   /** The messages that have no sort key yet. */
   readonly #unplaced: MessageRow[] = []
   /** The names that a user has taken or given up, which affects the others who have them. */
@@ -131,9 +135,8 @@ class TrackedTransaction implements WriteTransaction {
     const messages = [...this.#messages].flatMap(([chat, ids]) =>
       [...ids].map((localId) => ({ chat, localId })),
     )
-    if (chats.length === 0) return []
-    const failures = this.#failures.map((failure) => ({ type: 'failed', failure }) as const)
-    return [{ type: 'changed', chats, messages, profiles, groups }, ...failures]
+    if (chats.length === 0) return this.#events
+    return [{ type: 'changed', chats, messages, profiles, groups }, ...this.#events]
   }
 
   /** Records a write, and returns the derived fields that depend only on its row. */
@@ -141,9 +144,13 @@ class TrackedTransaction implements WriteTransaction {
     if (table === 'chats') this.#chats.add(row.id)
     if (table === 'groups') this.#groups.add(row.id)
     if (table === 'failures') {
-      this.#failures.push(row)
+      this.#events.push({ type: 'failed', failure: row })
       this.#chats.add(row.chat)
     }
+    if (table === 'metadata' && (row.name === 'call' || row.name === 'endedCall'))
+      this.#events.push({ type: 'call' })
+    if (table === 'outbox' && row.id.startsWith(CALL_SIGNAL_PREFIX) && !row.sentAtMs)
+      this.#events.push({ type: 'call', chat: row.to })
     if (table === 'profiles') {
       const trustedName = toTrustedName(row)
       this.#profiles.add(row.id)

@@ -28,3 +28,6 @@ export const isAddress = (id: string): boolean =>
 
 /** The start of the address of every group that is encrypted end to end. */
 export const ENCRYPTED_GROUP_PREFIX = 'group.e2e.'
+
+/** The start of the id of every message that carries a call's signal. */
+export const CALL_SIGNAL_PREFIX = 'call-'

@@ -19,6 +19,7 @@ import {
   type UndeliveredNotice,
 } from '../gen/roost/v1/messaging_pb.js'
 import { toContent, tryDecode } from './body.js'
+import { handleInvitation, handleSignal } from './calls.js'
 import { applyStates, changeState, hasCleared, inferAcceptance } from './chat_state.js'
 import { meaningOf } from './content.js'
 import {
@@ -32,7 +33,7 @@ import {
 import { fetchIfNew, observeAuthor } from './fetches.js'
 import { applyGroupNotice, recordLastRemoval, toGroupChange } from './groups.js'
 import { hasHistoryWork, isHistorySignal } from './history_state.js'
-import { isGroup, isServiceAccount, needsConsent, SYSTEM_CHAT } from './ids.js'
+import { CALL_SIGNAL_PREFIX, isGroup, isServiceAccount, needsConsent, SYSTEM_CHAT } from './ids.js'
 import {
   findReferenced,
   getOrCreateChat,
@@ -250,8 +251,15 @@ class EntryHandler {
       if (await this.#needsEditPlaceholder(chat))
         return this.#append(chat, messageRef, { type: 'undecryptable' }, undefined)
     }
+    const message = plaintext ?? this.envelope
+    if (
+      message.kind === Kind.DATA &&
+      message.id.startsWith(CALL_SIGNAL_PREFIX) &&
+      !message.relatesTo
+    )
+      return handleSignal(this.tx, this.account, chat, message, this.#isEncrypted, this.nowMs)
     const by = this.envelope.isModeration && !plaintext ? MODERATOR : this.envelope.from
-    const meaning = meaningOf(plaintext ?? this.envelope)
+    const meaning = meaningOf(message)
     switch (meaning.type) {
       case 'post': {
         const content = toContent(meaning.body)
@@ -265,9 +273,9 @@ class EntryHandler {
         const revision = { relation: target.relation, by, text, version, ...meant }
         const { user } = this.account
         const ownerSinceMs = Number(this.envelope.ownerSinceMs)
-        const message = ownerSinceMs ? await findReferenced(this.tx, chat, user, target) : undefined
+        const stored = ownerSinceMs ? await findReferenced(this.tx, chat, user, target) : undefined
         // The sender is a later owner of the author's id.
-        if (message?.author === by && (message.sentAtMs ?? Infinity) < ownerSinceMs) return
+        if (stored?.author === by && (stored.sentAtMs ?? Infinity) < ownerSinceMs) return
         return handleRevision(this.tx, chat, user, target, revision)
       }
       case 'superseded':
@@ -353,6 +361,7 @@ class EntryHandler {
     await maybeAutoDownload(tx, chat, message)
     appendMessage(tx, chat, message)
     await indexMessageRef(tx, message, messageRef)
+    await handleInvitation(tx, this.account, message, envelope, this.nowMs)
   }
 
   async #quote(chat: string, relatesTo: RelatesTo): Promise<MessageRow['reply']> {

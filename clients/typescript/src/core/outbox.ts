@@ -149,6 +149,7 @@ export type Sealer = (
 export async function prepareMessages(
   tx: WriteTransaction,
   messages: OutgoingMessage[],
+  nowMs: number,
   seal?: Sealer,
 ): Promise<{ ready: OutgoingMessage[]; isWaiting: boolean }> {
   const ready: OutgoingMessage[] = []
@@ -156,7 +157,7 @@ export async function prepareMessages(
   for (const message of messages) {
     // The user can delete a message without accepting a new device.
     if (isPaused && message.needsSealing) continue
-    const stored = await tx.get('outbox', [message.to, message.localId])
+    const stored = dropIfStale(tx, await tx.get('outbox', [message.to, message.localId]), nowMs)
     if (stored?.id !== message.id) continue
     const row = { ...stored, sentAtMs: message.sentAtMs }
     const sealed = message.needsSealing ? await seal?.(row, !stored.sentAtMs) : undefined
@@ -171,9 +172,22 @@ export async function prepareMessages(
       continue
     }
     tx.put('outbox', row)
-    ready.push({ ...message, kind: row.kind, body: row.body, sealed })
+    ready.push({ ...message, kind: row.kind, body: row.body, isUrgent: row.isUrgent, sealed })
   }
   return { ready, isWaiting: isPaused }
+}
+
+/** Enforces `OutboxRow.staleAtMs`, and returns the row if it remains. */
+export function dropIfStale(
+  tx: WriteTransaction,
+  row: OutboxRow | undefined,
+  nowMs: number,
+): OutboxRow | undefined {
+  if (!row?.staleAtMs || nowMs < row.staleAtMs) return row
+  const { isUrgent: _, staleAtMs: __, ...rest } = row
+  if (row.ttlMs) tx.delete('outbox', [row.to, row.localId])
+  else tx.put('outbox', rest)
+  return row.ttlMs ? undefined : rest
 }
 
 /**

@@ -11,11 +11,11 @@ import { Kind, Relation, type Welcome } from '../gen/roost/v1/messaging_pb.js'
 import { encodeBody } from './body.js'
 import { confirmUnreadable, isTarget } from './encryption.js'
 import { excludedMembers } from './groups.js'
-import { isGroup } from './ids.js'
+import { CALL_SIGNAL_PREFIX, isGroup } from './ids.js'
 import { storeCursor } from './inbox.js'
 import { findReferenced, getOrCreateChat } from './messages.js'
 import { newestPlaced, parseOrder } from './order.js'
-import { rejectOversizedEdits } from './outbox.js'
+import { dropIfStale, rejectOversizedEdits } from './outbox.js'
 import { getConfirmed } from './revisions.js'
 import { covers, fromWire } from './session.js'
 import {
@@ -68,6 +68,7 @@ export async function applyWelcome(
   if (Math.abs(offsetMs - ((await getMetadata(tx, 'clockOffsetMs')) ?? 0)) > CLOCK_ERROR_MAX_MS)
     setMetadata(tx, 'clockOffsetMs', offsetMs)
   await pruneExpired(tx, welcome)
+  for (const row of await tx.scan('outbox')) dropIfStale(tx, row, nowMs)
   if (welcome.bodyBytesMax > 0) await rejectOversizedEdits(tx, welcome.bodyBytesMax)
   if (welcome.rewindTo)
     await storeCursor(tx, await getMetadata(tx, 'cursor'), fromWire(welcome.rewindTo))
@@ -128,9 +129,12 @@ export async function listSendable(
       target && target.localId < localId && (await tx.get('outbox', [to, target.localId]))?.isResend
     const waitsForFile = uploads.some((upload) => upload.chat === to && upload.localId <= localId)
     // Revisions and status queries do not appear as messages in the chat, so they can be sent ahead
-    // of a new file that is still uploading.
+    // of a new file that is still uploading. A call cannot wait.
     const canSkipUploads =
-      statusOf !== undefined || (relatesTo !== undefined && relatesTo.relation !== Relation.REPLY)
+      statusOf !== undefined ||
+      (relatesTo !== undefined && relatesTo.relation !== Relation.REPLY) ||
+      row.isUrgent !== undefined ||
+      row.id.startsWith(CALL_SIGNAL_PREFIX)
     if (waitsForTarget || (waitsForFile && row.isResend)) blockedChats.add(to)
     else if (!waitsForFile || canSkipUploads)
       sendableRows.push(

@@ -33,7 +33,9 @@ import type { Metadata } from './store.js'
 import type { Cursor } from './types.js'
 
 /** The fields of a `Send` that encryption sets. */
-export type Sealed = Partial<Pick<Send, 'kind' | 'body' | 'fileId' | 'wrappedKeys' | 'keysDigest'>>
+export type Sealed = Partial<
+  Pick<Send, 'kind' | 'body' | 'fileId' | 'wrappedKeys' | 'keysDigest' | 'isHidden'>
+>
 
 /** A message to be sent to the server. */
 export interface OutgoingMessage {
@@ -68,6 +70,9 @@ export interface OutgoingMessage {
   /** See `Send.after_order` and `Send.original_order`. */
   afterOrder?: number
   originalOrder?: number
+  /** See `Send.urgent` and `Send.ttl_ms`. */
+  isUrgent?: boolean
+  ttlMs?: number
   /** Whether each attempt must be prepared, which sets `sealed`. */
   needsSealing?: boolean
   sealed?: Sealed
@@ -454,6 +459,8 @@ export class Session {
         excluded,
         afterOrder: BigInt(message.afterOrder ?? 0),
         originalOrder: BigInt(message.originalOrder ?? 0),
+        urgent: message.isUrgent,
+        ttlMs: BigInt(message.ttlMs ?? 0),
         producerId: queue.producerId,
         position,
         sentAtMs: BigInt(sentAtMs),

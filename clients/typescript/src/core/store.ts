@@ -7,6 +7,7 @@
  */
 
 import type { Relation } from '../gen/roost/v1/messaging_pb.js'
+import type { CallState, EndedCall } from './call_state.js'
 import type { HistorySignalRow, HistoryTransferRow } from './history_rows.js'
 import type { OutgoingMessage } from './session.js'
 import type { Cursor, DeliveryStatus, Encryption, Failure, Group, Message } from './types.js'
@@ -224,6 +225,8 @@ export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
   isAwaited?: boolean
   /** If the last attempt was encrypted, identifies the devices that could read it. */
   epoch?: number
+  /** The time from which a call's signal is dropped, and its invitation is no longer urgent. */
+  staleAtMs?: number
 }
 
 /**
@@ -323,6 +326,10 @@ export interface Metadata {
   /** The devices that have recently asked for this device's chats. */
   historyRequests: { peer: number; atMs: number }[]
   lastFailureId: number
+  /** This device's call. */
+  call: CallState
+  /** The call that has ended last. */
+  endedCall: EndedCall
   /** Devices that have signed out without the server's confirmation. Signing out keeps this. */
   signOuts: { user: string; device: number; keyHash: Uint8Array }[]
   /** The ids of the requests whose outcome is unknown, by a hash of their arguments. */

@@ -139,7 +139,8 @@ export class Keyring implements EntryKeyring {
       const file = message?.content.type === 'file' ? message.content.file : undefined
       const { device } = (await getMetadata(tx, 'account')) ?? {}
       const fileId = file?.id ?? ''
-      const header = { device, id, sentAtMs, isHidden: false, fileId, ...relationOf(relatesTo) }
+      const isHidden = kind === Kind.DATA
+      const header = { device, id, sentAtMs, isHidden, fileId, ...relationOf(relatesTo) }
       // Whatever the server has accepted before is only for the devices that it was for then.
       const wasEncrypted = message?.messageRef && message.isEncrypted
       const epoch = wasEncrypted ? (row.epoch ?? 0) : row.isResend ? row.epoch : undefined
@@ -160,6 +161,7 @@ export class Keyring implements EntryKeyring {
         kind: Kind.ENCRYPTED,
         body: base64Decode(sealed.body),
         fileId,
+        isHidden,
         wrappedKeys: mapValues(sealed.wrappedKeys, base64Decode),
         keysDigest: BigInt(sealed.keysDigest),
       }
