@@ -20,11 +20,11 @@ const FIRST_LOAD_BYTES_MAX = 200_000
 /** Chunks that are not precached, because few visits need them. */
 const ON_DEMAND = /^(history|qr_code|recorder|player|media_info|emoji_grid|verify)-/
 /**
- * The files for end-to-end encryption. They are loaded after the first paint, and precached because
- * an encrypted account cannot connect without them.
+ * Size budgets of the parts that are loaded after the first paint, by the start of their files'
+ * names. They are precached: an encrypted account cannot connect without the first, and a call must
+ * ring even if the node that served the page is down.
  */
-const ENCRYPTION = /^encryption[-.]/
-const ENCRYPTION_BYTES_MAX = 220_000
+const DEFERRED_BYTES_MAX = { encryption: 220_000, calls: 10_000 }
 
 const [, , outdir = 'node_modules/.chat', wasm] = process.argv
 const binDirectory = join(import.meta.dirname, '../node_modules/.bin')
@@ -70,15 +70,29 @@ const oneSharedChunk = {
     })
   },
 }
+/**
+ * Leaves out protobuf's JSON format, which is 4 KB. The SDK uses the binary one, but Connect chooses
+ * at run time, so tree shaking keeps both.
+ */
+const noProtobufJson = {
+  name: 'no-protobuf-json',
+  setup(build) {
+    build.onLoad({ filter: /@bufbuild\/protobuf\/dist\/esm\/(from|to)-json\.js$/ }, ({ path }) => {
+      const functions = readFileSync(path, 'utf8').match(/^export function \w+/gm)
+      const body = "() { throw new Error('this build has no protobuf JSON') }\n"
+      return { contents: functions.map((start) => start + body).join('') }
+    })
+  },
+}
 await build({
   entryPoints: { main: APP },
   outdir,
   ...moduleOptions,
   splitting: true,
-  plugins: [oneSharedChunk],
+  plugins: [oneSharedChunk, noProtobufJson],
 })
 await build({
-  entryPoints: { main: 'web/src/style/main.css' },
+  entryPoints: { main: 'web/src/style/main.css', calls: 'web/src/style/calls.css' },
   outdir,
   bundle: true,
   minify: true,
@@ -110,7 +124,11 @@ await build({
   define: { BUILD: JSON.stringify({ id: digest(JSON.stringify(files)), files, onDemand }) },
   logLevel: 'warning',
 })
-await build({ entryPoints: { client: `${SDK}/src/index.ts` }, outdir, ...moduleOptions })
+await build({
+  stdin: { contents: "export * from './index'; export * from './calls'", resolveDir: `${SDK}/src` },
+  outfile: join(outdir, 'client.js'),
+  ...moduleOptions,
+})
 await build({
   entryPoints: { push: 'web/src/push_worker.ts' },
   outdir,
@@ -147,23 +165,26 @@ const packOutput = execFileSync(
 cpSync(join(outdir, JSON.parse(packOutput)[0].filename), join(outdir, 'roost-sdk-js.tgz'))
 
 const firstLoadBytes = { br: 0, gz: 0 }
-const encryptionBytes = { br: 0, gz: 0 }
+const deferredBytes = { encryption: 0, calls: 0 }
 for (const file of readdirSync(outdir).filter((file) => !file.endsWith('.tgz'))) {
   const content = readFileSync(join(outdir, file))
+  const [part] = file.split(/[-.]/)
   const variants = { br: brotliCompressSync(content), gz: gzipSync(content, { level: 9 }) }
   for (const [extension, bytes] of Object.entries(variants)) {
     writeFileSync(join(outdir, `${file}.${extension}`), bytes)
-    if (ENCRYPTION.test(file)) encryptionBytes[extension] += bytes.length
-    else if (precached.includes(file) || file === 'worker.js')
+    if (!(part in deferredBytes) && (precached.includes(file) || file === 'worker.js'))
       firstLoadBytes[extension] += bytes.length
   }
+  if (part in deferredBytes) deferredBytes[part] += variants.br.length
 }
 await buildConsole(join(outdir, 'operator-console'), moduleOptions)
 const [brotliKb, gzipKb] = Object.values(firstLoadBytes).map((bytes) => Math.round(bytes / 1000))
 console.log(`${outdir}: ${brotliKb} KB compressed on first load (${gzipKb} KB without Brotli)`)
-if (wasm) console.log(`encryption adds ${Math.round(encryptionBytes.br / 1000)} KB after that`)
-if (encryptionBytes.br > ENCRYPTION_BYTES_MAX)
-  throw new Error(`encryption must not exceed ${ENCRYPTION_BYTES_MAX / 1000} KB`)
+for (const [part, bytes] of Object.entries(deferredBytes)) {
+  console.log(`${part}: ${Math.round(bytes / 1000)} KB after that`)
+  if (bytes > DEFERRED_BYTES_MAX[part])
+    throw new Error(`${part} must not exceed ${DEFERRED_BYTES_MAX[part] / 1000} KB`)
+}
 // The app requires HTTPS, over which all supported browsers accept Brotli.
 if (firstLoadBytes.br > FIRST_LOAD_BYTES_MAX)
   throw new Error(`the first load must not exceed ${FIRST_LOAD_BYTES_MAX / 1000} KB`)

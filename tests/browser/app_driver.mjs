@@ -33,6 +33,8 @@ const browser = await puppeteer.launch({
       'primaryPointerType=4,availablePointerTypes=4',
     '--lang=en',
     '--use-fake-device-for-media-stream',
+    // The tests' TURN server is on loopback.
+    ...(process.env.ROOST_HAS_RELAY ? ['--allow-loopback-in-peer-connection'] : []),
     '--disable-gpu',
     '--disable-quic',
     '--no-first-run',

@@ -1,6 +1,8 @@
-// Two users sign up with the PINs that the page shows. Usage: development_pin.mjs URL PHONE PHONE
+// Two users sign up with the PINs that the page shows, and call each other without a relay.
+// Usage: development_pin.mjs URL PHONE PHONE
 
 import { runTest, TestUser } from './app_driver.mjs'
+import { expectMedia, prepare, pressInCall } from './call_driver.mjs'
 
 const [, , url, annPhone, bobPhone] = process.argv
 
@@ -20,5 +22,9 @@ await runTest(async () => {
   const bob = await signUp('Bob', bobPhone)
   await ann.startChat(bob.phone)
   await ann.sendText('Good morning')
-  await bob.waitForText('Good morning')
+  await bob.accept('Good morning')
+  for (const user of [ann, bob]) await prepare(user)
+  await ann.press('Voice call')
+  await pressInCall(bob, 'Accept')
+  await expectMedia([ann, bob], ['energy'])
 })

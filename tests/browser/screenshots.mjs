@@ -6,6 +6,7 @@
 // fonts first, and compress the results with pngquant.
 
 import { PHONE, runTest, TestUser } from './app_driver.mjs'
+import { prepare, pressInCall, waitForCall, waitForNoCall } from './call_driver.mjs'
 
 const [, , url, photo] = process.argv
 
@@ -119,6 +120,23 @@ await runTest(async () => {
   await noor.press('Back to chats')
   await noor.waitForText('Theodora')
   await takeScreenshot(noor, 'chat-list')
+
+  await jonas.page.goto(url)
+  await jonas.openChat('Noor Kaya')
+  await noor.openChat('Jonas Adeyemi')
+  for (const user of [noor, jonas]) await prepare(user)
+  await jonas.press('Video call')
+  await waitForCall(noor, 'Incoming video call')
+  await takeScreenshot(noor, 'chat-ringing')
+  await pressInCall(jonas, 'End call')
+  await waitForNoCall(noor)
+  await noor.press('Voice call')
+  await pressInCall(jonas, 'Accept')
+  await pressInCall(noor, 'Show chats')
+  await waitForCall(noor, '0:07')
+  await takeScreenshot(noor, 'chat-call')
+  await pressInCall(noor, 'End call')
+  await waitForNoCall(noor)
 
   await noor.page.goto(`${url}/#verify/${jonas.phone}`)
   await noor.press('Mark as verified')

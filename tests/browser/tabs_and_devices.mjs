@@ -23,7 +23,7 @@ async function backButton(bob) {
   await bob.checkAccessibility()
   await bob.page.goForward()
   // The app's back arrow and the browser's back button stay consistent.
-  await bob.press('Chat info')
+  await bob.page.locator('.identity button').click()
   await bob.press('Back')
   await bob.page.waitForSelector('textarea', { visible: true })
   await bob.page.goBack()

@@ -1,6 +1,6 @@
 /** Root component: onboarding for a new device, or the main layout. */
 
-import { lazy, type ReactElement, type ReactNode, Suspense, useEffect, useState } from 'react'
+import { lazy, type ReactElement, type ReactNode, Suspense, use, useEffect, useState } from 'react'
 import { ChatList } from './chat_list/chat_list'
 import { Alerts } from './components/alerts'
 import { Brand } from './components/icon'
@@ -8,8 +8,9 @@ import { onDemand } from './components/on_demand'
 import { PrivacyNotice } from './components/privacy_notice'
 import { Conversation } from './conversation/conversation'
 import { MentionChatContext } from './conversation/formatted_text'
-import { useAccount, useConnection, useQuery, useTyping } from './hooks'
+import { OnScreenContext, useAccount, useConnection, useQuery, useTyping } from './hooks'
 import { startOfDay, strings } from './i18n'
+import { CallArea } from './lazy_calls'
 import { PlaybackProvider } from './media/playback'
 import { NameStep, Onboarding } from './onboarding/onboarding'
 import { ChatInfo } from './panels/chat_info'
@@ -49,10 +50,15 @@ export function App(): ReactNode {
 
 export function MainLayout(): ReactNode {
   const route = useRoute()
+  const [isCovered, setCovered] = useState(false)
+  const isOnScreen = use(OnScreenContext) && !isCovered
   return (
     <PlaybackProvider>
+      <CallArea onCover={setCovered} />
       <MentionChatContext value={'chat' in route ? route.chat : ''}>
-        <Panes />
+        <OnScreenContext value={isOnScreen}>
+          <Panes />
+        </OnScreenContext>
       </MentionChatContext>
       <Alerts />
     </PlaybackProvider>

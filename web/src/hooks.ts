@@ -18,7 +18,7 @@ import { displayName } from './display_names'
 
 export const RoostContext = createContext<Roost | undefined>(undefined)
 
-/** False while the host page hides the element or has scrolled it out of view. */
+/** False while a call covers the chats, or the host page hides the element or scrolls it away. */
 export const OnScreenContext = /* @__PURE__ */ createContext(true)
 
 export function useRoost(): Roost {

@@ -3,7 +3,13 @@
  * worker in push_worker.ts when no tab is open.
  */
 
-import type { ChatNotification, Encryption, Roost } from 'roost-sdk-js'
+import {
+  type ChatNotification,
+  type Encryption,
+  getCallEntry,
+  type Message,
+  type Roost,
+} from 'roost-sdk-js'
 import { baseUrl } from './base_url'
 import { previewText } from './excerpt'
 import { isExposed } from './exposure'
@@ -21,6 +27,15 @@ const OTHER_DEVICE_DELAY_MS = 3_000
 /** Returns how long to wait before alerting the user of a new message. */
 export const alertDelayMs = (roost: Roost): number =>
   roost.isOnline(roost.account?.user ?? '') ? OTHER_DEVICE_DELAY_MS : 0
+
+/** Whether an incoming message is a call that rings. */
+export function isRinging({ content }: Message): boolean {
+  const call = getCallEntry(content)
+  return call !== undefined && !call.outcome
+}
+
+const hasCall = ({ messages }: ChatNotification): boolean =>
+  messages.some(({ message }) => isRinging(message))
 
 /**
  * The push worker's scope. It contains no pages, so the worker is not involved in loading the app.
@@ -68,7 +83,14 @@ export async function reconcile(
       const isOutdated = current && (isOwed || current.title !== title || current.body !== body)
       if (!isNew && !isOutdated) continue
       const data: NotificationData = { chat }
-      await show(title, { body, tag: chat, data, renotify: isNew, silent: !isNew })
+      await show(title, {
+        body,
+        tag: chat,
+        data,
+        renotify: isNew,
+        silent: !isNew,
+        requireInteraction: hasCall(notification),
+      })
       isOwed = false
     }
     if (isOwed) await show('Roost', { body: strings.newMessages, silent: true })
@@ -86,7 +108,7 @@ function describe(
     ({ authorName, message }) =>
       (isExposed(message, encryption) ? `${strings.encryptionOff}: ` : '') +
       (isGroup ? `${authorName}: ` : '') +
-      previewText(message.content),
+      previewText(message.content, true),
   )
   return { title, body: lines.reverse().join('\n') }
 }
@@ -175,7 +197,8 @@ export function mirrorUnread(roost: Roost): void {
     const waiting = new Map<string, number>()
     const wanted = notifications.map((notification) => {
       const { chat, isNew } = notification
-      const dueMs = dueAtMs.get(chat) ?? (isNew ? nowMs + alertDelayMs(roost) : undefined)
+      const delayMs = hasCall(notification) ? 0 : alertDelayMs(roost)
+      const dueMs = dueAtMs.get(chat) ?? (isNew ? nowMs + delayMs : undefined)
       if (dueMs !== undefined && dueMs > nowMs) waiting.set(chat, dueMs)
       return { ...notification, isNew: dueMs !== undefined && dueMs <= nowMs && document.hidden }
     })

@@ -5,6 +5,7 @@
  */
 
 import { open, type Roost } from 'roost-sdk-js'
+import { Calls } from 'roost-sdk-js/calls'
 import { baseUrl, storageName } from './base_url'
 import { type NotificationData, reconcile } from './notifications'
 import { chatPath } from './routes'
@@ -45,6 +46,8 @@ async function withClient(fn: (roost: Roost) => Promise<void>): Promise<void> {
 worker.addEventListener('push', (event) => event.waitUntil(withClient(handlePush)))
 
 async function handlePush(roost: Roost): Promise<void> {
+  // This tells a caller that the device rings.
+  const calls = new Calls(roost)
   // Even if the sync fails, the notifications must not outlive the chats.
   const result = await roost.syncNotifications(SYNC_TIMEOUT_MS).catch(console.warn)
   await reconcile(
@@ -54,6 +57,12 @@ async function handlePush(roost: Roost): Promise<void> {
     roost.account !== undefined,
   )
   if (!roost.account) await worker.registration.unregister()
+  const isRinging = (): boolean => calls.current?.state === 'ringing'
+  if (!isRinging()) return
+  // No push follows when the call is answered elsewhere or missed, so stay until then.
+  await new Promise<void>((resolve) => calls.subscribe(() => isRinging() || resolve()))
+  const later = await roost.syncNotifications(SYNC_TIMEOUT_MS)
+  await reconcile(worker.registration, later.notifications, roost)
 }
 
 const chatOf = ({ data }: Notification): string | undefined =>

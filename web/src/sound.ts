@@ -2,7 +2,7 @@
 
 import type { Message, Roost } from 'roost-sdk-js'
 import { storageName } from './base_url'
-import { alertDelayMs } from './notifications'
+import { alertDelayMs, isRinging } from './notifications'
 import { currentChat } from './routes'
 import { storageKey, withStorage } from './web_storage'
 
@@ -28,6 +28,7 @@ export function playSoundOnMessages(roost: Roost): void {
     if (isUnread && !(await roost.getChat(chat)).isMuted) await playSound()
   }
   roost.onMessage((message) => {
+    if (isRinging(message)) return
     if (!isSoundEnabled() || (currentChat() === message.chat && document.hasFocus())) return
     setTimeout(() => announce(message).catch(console.warn), alertDelayMs(roost))
   })

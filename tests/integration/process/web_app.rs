@@ -21,6 +21,7 @@ use roost_test_harness::xmpp_client::Account;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
+use crate::call_relay::Relay;
 use crate::doc_examples::{javascript_modules, project_root, run};
 use crate::{CAROL, STEP_TIMEOUT};
 
@@ -72,6 +73,17 @@ async fn run_script_with(
     files: &Path,
     extra_arg: &Path,
 ) -> Result<()> {
+    run_script_with_relay(None, (base_path, settings), script, files, extra_arg).await
+}
+
+/// Like [`run_script_with`], with a relay that the script can restart.
+async fn run_script_with_relay(
+    mut relay: Option<Relay>,
+    (base_path, settings): (&str, &str),
+    script: &str,
+    files: &Path,
+    extra_arg: &Path,
+) -> Result<()> {
     let modules = javascript_modules().await?;
     let directory = tempfile::tempdir()?;
     let mut sms_sink = SmsSink::start(directory.path()).await?;
@@ -92,6 +104,7 @@ async fn run_script_with(
         .current_dir(project_root())
         .env("ROOST_MODULES", modules)
         .env("ROOST_CLIENT_URL", cluster.local.node(1).client_url())
+        .envs(relay.as_ref().map(|_| ("ROOST_HAS_RELAY", "1")))
         .arg(format!("tests/browser/{script}"))
         .arg(cluster.local.node(1).web_url() + base_path)
         .args([ANN, BOB])
@@ -115,6 +128,10 @@ async fn run_script_with(
                     Some("start the node") => {
                         cluster.restart(1).await?;
                         "started\n".to_owned()
+                    }
+                    Some("restart the relay") => {
+                        relay.as_mut().context("no relay")?.restart().await?;
+                        "restarted\n".to_owned()
                     }
                     Some(other) => bail!("unexpected output from the browser script: {other}"),
                     None => return anyhow::Ok(browser.wait().await?),
@@ -144,7 +161,7 @@ async fn messages_survive_node_failure_and_page_reload() -> Result<()> {
     run_script("no_message_loss.mjs", &web_app_dir()?, &photo_path()).await
 }
 
-/// With `roost dev`, two users sign up and chat without looking at the terminal.
+/// With `roost dev`, two users sign up, chat and call without looking at the terminal.
 #[tokio::test]
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn development_cluster_shows_the_pin() -> Result<()> {
@@ -295,6 +312,27 @@ async fn encryption_is_shown_in_a_browser() -> Result<()> {
 #[ignore = "run with `cargo xtask test smoke process`"]
 async fn voice_and_video_play_in_place() -> Result<()> {
     run_script("voice_and_video.mjs", &web_app_dir()?, Path::new("")).await
+}
+
+async fn run_call_script(script: &str) -> Result<()> {
+    let relay = Relay::start().await?;
+    let (settings, files) = (relay.settings(), web_app_dir()?);
+    run_script_with_relay(Some(relay), ("", &settings), script, &files, Path::new("")).await
+}
+
+/// A video call through coturn reveals no address, and survives the loss of a node.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test smoke process`"]
+async fn call_survives_node_failure() -> Result<()> {
+    run_call_script("call.mjs").await
+}
+
+/// Calls ring in all tabs and devices, but not for strangers or muted chats. Users decline, mute,
+/// deny permissions and close tabs, and a call reconnects after its network path is lost.
+#[tokio::test]
+#[ignore = "run with `cargo xtask test slow`"]
+async fn calls_work_across_tabs_and_devices_slow() -> Result<()> {
+    run_call_script("call_devices.mjs").await
 }
 
 /// Contact names sync between devices, and groups have mentions and typing indicators.

@@ -252,7 +252,7 @@ function MessagePreview({ message }: { message: Message }): ReactNode {
         </span>
       )}
       <MentionChatContext value={chat}>
-        <FormattedText text={previewText(content)} isPreview />
+        <FormattedText text={previewText(content, !isOwn)} isPreview />
       </MentionChatContext>
     </>
   )

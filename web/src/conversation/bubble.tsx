@@ -1,7 +1,7 @@
 /** A message bubble. */
 
 import { type KeyboardEvent, type ReactNode, use, useEffect, useState } from 'react'
-import { type Encryption, isImage, type Message } from 'roost-sdk-js'
+import { type Encryption, getCallEntry, isImage, type Message } from 'roost-sdk-js'
 import { attempt } from '../attempt'
 import { hueFor } from '../components/avatar'
 import { useGestures } from '../components/gestures'
@@ -15,6 +15,7 @@ import { formatListTime, formatTime, strings } from '../i18n'
 import { errorCodeMessage, uploadErrorMessage } from '../i18n/error_messages'
 import { forwardPath, navigate, navigateToMessage, receiptsPath } from '../routes'
 import { type Tile, tileAttributes } from './album'
+import { CallBody } from './call_entry'
 import { CanSendContext, type ComposerMode } from './composer_mode'
 import { EmojiDialog } from './emoji_picker'
 import { FileBody } from './file_message'
@@ -239,6 +240,13 @@ function Body(props: {
 }): ReactNode {
   const { message, isPending, isExpanded, children } = props
   const { content } = message
+  const call = getCallEntry(content)
+  if (call)
+    return (
+      <CallBody message={message} call={call}>
+        {children}
+      </CallBody>
+    )
   switch (content.type) {
     case 'text':
     case 'custom':
@@ -340,13 +348,15 @@ function DeliveryError({
         {reason}
       </span>
       <span>
-        <button
-          type="button"
-          disabled={roost.account?.isRemoved}
-          onClick={() => attempt(() => roost.resend(message))}
-        >
-          {strings.tryAgain}
-        </button>
+        {!getCallEntry(content) && (
+          <button
+            type="button"
+            disabled={roost.account?.isRemoved}
+            onClick={() => attempt(() => roost.resend(message))}
+          >
+            {strings.tryAgain}
+          </button>
+        )}
         <button type="button" onClick={() => attempt(() => roost.deleteLocally(message))}>
           {strings.delete}
         </button>

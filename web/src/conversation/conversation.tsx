@@ -1,6 +1,6 @@
 /** The conversation pane: header, timeline and composer. */
 
-import { type DragEvent, type ReactNode, useEffect, useRef, useState } from 'react'
+import { type DragEvent, type ReactNode, use, useEffect, useRef, useState } from 'react'
 import {
   type Chat,
   type Group,
@@ -38,6 +38,7 @@ import {
   useRoost,
 } from '../hooks'
 import { formatMuteEnd, strings } from '../i18n'
+import { CallButtons } from '../lazy_calls'
 import { usePresenceLabel } from '../presence'
 import { chatInfoPath, navigate, navigateBack, verifyPath } from '../routes'
 import { type Attachments, useAttachments } from './attachment_tray'
@@ -197,6 +198,8 @@ function Header({
 }): ReactNode {
   const [isSearching, setSearching] = useState(false)
   const isPlain = view?.encryption === 'off' || view?.encryption === 'downgraded'
+  const me = useRoost().account?.user
+  const canCall = use(CanSendContext) && !isGroup(chat) && !isServiceAccount(chat) && chat !== me
   if (isSearching) return <ChatSearch chat={chat} onClose={() => setSearching(false)} />
   return (
     <header className="top-bar">
@@ -231,6 +234,7 @@ function Header({
             />
           </span>
         )}
+        {canCall && <CallButtons chat={chat} />}
         <IconButton icon="search" label={strings.searchChat} onPress={() => setSearching(true)} />
         <IconButton
           icon="more"

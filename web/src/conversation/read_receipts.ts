@@ -19,7 +19,7 @@ export function useReadReceipts(
   const wasRead = useRef(false)
   wasRead.current ||= unread === 0
   const isJustOpened = lastId === lastIdAtOpen && !wasRead.current
-  const isVisible = useIsDisplayed(view) && (!IS_EMBEDDED || use(OnScreenContext))
+  const isVisible = useIsDisplayed(view) && use(OnScreenContext)
   const shouldMarkRead = unread > 0 && isVisible && (isAtEnd || isJustOpened)
   // If a message arrives right after a read mark, `shouldMarkRead` never renders as false.
   // biome-ignore lint/correctness/useExhaustiveDependencies: runs again for each new message

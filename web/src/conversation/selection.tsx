@@ -1,7 +1,7 @@
 /** Selecting several messages to forward or delete. */
 
 import { createContext, type ReactNode, use, useEffect, useState } from 'react'
-import type { Message } from 'roost-sdk-js'
+import { getCallEntry, type Message } from 'roost-sdk-js'
 import { ConfirmDialog } from '../components/confirm_dialog'
 import { IconButton } from '../components/icon'
 import { roleOf, useGroup, useMessagesById, useRoost } from '../hooks'
@@ -29,7 +29,7 @@ export function useSelection(): Selection {
 
 export const canForward = ({ content }: Message): boolean =>
   content.type === 'text' ||
-  content.type === 'custom' ||
+  (content.type === 'custom' && !getCallEntry(content)) ||
   (content.type === 'file' && content.file.isDownloaded === true)
 
 /** Covers the conversation's header while messages are selected. */

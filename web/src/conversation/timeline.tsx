@@ -266,7 +266,7 @@ function Announcer({ chat }: { chat: string }): ReactNode {
 }
 
 const Announcement = ({ message }: { message: Message }): ReactNode =>
-  `${useDisplayName(message.author)}: ${previewText(message.content)}`
+  `${useDisplayName(message.author)}: ${previewText(message.content, true)}`
 
 /** Gives each group the key that its messages had before, so that a playing video is not reset. */
 function useStableKeys(groups: MessageGroup[]): void {

@@ -372,6 +372,17 @@ export const de: Strings = {
     `Dieser Server speichert Nachrichten ${duration} lang, damit neue Geräte sie anzeigen können.`,
 
   voiceMessage: 'Sprachnachricht',
+  voiceCall: {
+    plain: 'Sprachanruf',
+    incoming: 'Eingehender Sprachanruf',
+    missed: 'Verpasster Sprachanruf',
+  },
+  videoCall: {
+    plain: 'Videoanruf',
+    incoming: 'Eingehender Videoanruf',
+    missed: 'Verpasster Videoanruf',
+  },
+  callOutcomes: { missed: 'Keine Antwort', busy: 'Besetzt', declined: 'Abgelehnt', answered: '' },
   record: 'Sprachnachricht aufnehmen',
   recording: 'Aufnahme',
   discardRecording: 'Aufnahme verwerfen',

@@ -367,6 +367,9 @@ export const en = {
 
   // Audio and video
   voiceMessage: 'Voice message',
+  voiceCall: { plain: 'Voice call', incoming: 'Incoming voice call', missed: 'Missed voice call' },
+  videoCall: { plain: 'Video call', incoming: 'Incoming video call', missed: 'Missed video call' },
+  callOutcomes: { missed: 'No answer', busy: 'Busy', declined: 'Declined', answered: '' },
   record: 'Record a voice message',
   recording: 'Recording',
   discardRecording: 'Discard the recording',

@@ -23,6 +23,7 @@ import {
   useRoost,
 } from '../hooks'
 import { formatDay, strings } from '../i18n'
+import { RelaySetting } from '../lazy_calls'
 import {
   areNotificationsEnabled,
   disableNotifications,
@@ -71,6 +72,7 @@ export function Settings(): ReactNode {
         {!IS_EMBEDDED && panelRow('lock', strings.registrationLock, 'lock')}
         {!IS_EMBEDDED && <Notifications />}
         {!IS_EMBEDDED && <Sound />}
+        <RelaySetting />
         {panelRow('block', strings.blockedUsers, 'blocked')}
       </ul>
       {!IS_EMBEDDED && (
