@@ -1,4 +1,5 @@
-# Three nodes, coturn, Prometheus and Grafana on one host. See "Containers" in docs/start/install.md.
+# Three nodes, coturn, Prometheus and Grafana on one host.
+# See "Containers" in docs/start/install.md.
 #
 # Clients connect to 127.0.0.1:7401, 7402 or 7403. Grafana is at http://127.0.0.1:3000.
 name: roost

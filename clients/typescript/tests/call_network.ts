@@ -1,6 +1,6 @@
 /**
- * Users whose devices run the SDK's signaling on real stores. A small model stands in for the server
- * and for WebRTC, and the test decides when each message and each timer is handled.
+ * Users whose devices run the SDK's signaling on real stores. A small model stands in for the
+ * server and for WebRTC, and the test decides when each message and each timer is handled.
  */
 
 import assert from 'node:assert/strict'

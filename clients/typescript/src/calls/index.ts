@@ -27,7 +27,7 @@ export * from './types.js'
  * a response from the server by then, the call begins anyway, so that the user can end it.
  */
 const SERVERS_WAIT_MS = 500
-/** Time after which the devices are turned off again if the store is too busy to record the call. */
+/** Time after which the devices are turned off if the store has not recorded the call. */
 const CLAIM_TIMEOUT_MS = 5_000
 /**
  * Interval at which a call that is not connected checks the session, which carries its signals. An
@@ -38,7 +38,7 @@ const PROBE_INTERVAL_MS = 2_000
 export interface CallsOptions {
   /**
    * Returns whether calls go through the TURN server even if a direct path exists. That
-   * hides this device's addresses from the other user, except those that a call has revealed before.
+   * hides this device's addresses from the other user, unless a call has revealed them before.
    */
   alwaysRelay?: () => boolean
 }
@@ -141,8 +141,8 @@ export class Calls {
   }
 
   /**
-   * Asks for the microphone, and accepts the ringing call. Does nothing if it has stopped ringing by
-   * then. After an error it keeps ringing, so that the user can retry or use another device.
+   * Asks for the microphone, and accepts the ringing call. Does nothing if it has stopped ringing
+   * by then. After an error it keeps ringing, so that the user can retry or use another device.
    *
    * @param options.isVideo Whether to turn the camera on. Defaults to the kind of the call.
    * @throws `CallError`, or any error of a request.

@@ -99,7 +99,7 @@ export async function signOut(context: ClientContext): Promise<boolean> {
   return false
 }
 
-/** Ends this device's call, and waits briefly for the server, so that the other devices learn of it. */
+/** Ends this device's call, and waits briefly until the server has the signal. */
 async function endCall(context: ClientContext): Promise<void> {
   const call = await context.store.read((tx) => getMetadata(tx, 'call'))
   if (!call?.tab) return

@@ -62,7 +62,7 @@ export interface CallState extends Invitation {
   tab?: string
   /** The caller's device, or the callee's that the caller has selected. */
   peerDevice?: number
-  /** The callee's simultaneous call, which replaces this one if they turn out to be busy with it. */
+  /** The callee's simultaneous call, which replaces this one if they are busy with it. */
   rival?: CallState
   /** The first and the last time at which the media was known to flow. */
   connected?: { firstMs: number; lastMs: number }
