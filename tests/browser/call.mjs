@@ -39,7 +39,7 @@ await runTest(async () => {
   console.error('received', await expectMedia(users))
   for (const user of users) {
     await waitForCall(user, 'End‑to‑end encrypted')
-    await user.review(`call-video-${user.name}`)
+    if (process.env.SCREENSHOT_DIR) await user.review(`call-video-${user.name}`)
     await expectOnlyRelay(user)
   }
 

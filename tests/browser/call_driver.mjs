@@ -23,7 +23,9 @@ export async function prepare(user, permissions = ['microphone', 'camera']) {
     }
     const getUserMedia = navigator.mediaDevices.getUserMedia.bind(navigator.mediaDevices)
     navigator.mediaDevices.getUserMedia = async (constraints) => {
-      const stream = await getUserMedia(constraints)
+      // A small picture leaves CPU for the tests that run at the same time.
+      const video = constraints.video && { width: 160, height: 120, frameRate: 10 }
+      const stream = await getUserMedia({ ...constraints, video })
       window.tracks.push(...stream.getTracks())
       return stream
     }
