@@ -7,7 +7,7 @@
 //! [`flame_graph`] attributes resource usage to functions. [`baselines`] runs other systems under
 //! the same loads, each over its own protocol ([`wire`]). Results ([`measurements`]) are medians,
 //! stored with the value of each run; [`report`] displays them, and [`tables`] writes them into the
-//! documentation.
+//! documentation. [`paired`] compares two builds.
 //!
 //! The benchmark does not link against the node's code, and runs nothing else on the machine while
 //! measuring. It also reports its own CPU time, because it shares the machine with the system under
@@ -20,6 +20,7 @@ mod latency;
 mod load;
 mod measurement_window;
 mod measurements;
+mod paired;
 mod procfs;
 mod progress;
 mod report;
@@ -32,7 +33,7 @@ mod users;
 mod wire;
 mod workload;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -67,6 +68,11 @@ struct RunArgs {
     /// Scenarios to run. Defaults to all except soak.
     #[arg(long = "scenario", value_delimiter = ',', ignore_case = true)]
     scenarios: Vec<Scenario>,
+    /// Compare the cost with that of another `roost` binary, by running both at the same time.
+    /// `--runs` is the number of pairs. Supports realistic (the default), offline-accept and
+    /// online-delivery. If there is a `bench` next to the binary, it generates that side's load.
+    #[arg(long, value_name = "BINARY", conflicts_with_all = ["json", "baselines", "flame"])]
+    against: Option<PathBuf>,
     /// Merge the results into this file.
     #[arg(long)]
     json: Option<PathBuf>,
@@ -77,7 +83,7 @@ struct RunArgs {
     #[arg(long)]
     baselines: bool,
     /// Measure only these systems, named as in the results (`roost` for Roost).
-    #[arg(long = "system", value_delimiter = ',', requires = "baselines")]
+    #[arg(long = "system", value_delimiter = ',')]
     systems: Vec<String>,
     /// Write the results in bench/measured.json into these documents as tables, without measuring.
     #[arg(
@@ -142,6 +148,9 @@ async fn run(args: &RunArgs) -> Result<()> {
     if !args.table.is_empty() {
         return tables::write(&args.table);
     }
+    if let Some(other) = &args.against {
+        return compare(other, args).await;
+    }
     let mut default_scenarios = <Scenario as clap::ValueEnum>::value_variants().to_vec();
     default_scenarios.retain(|scenario| *scenario != Scenario::Soak);
     let selected_scenarios = if args.scenarios.is_empty() {
@@ -159,27 +168,59 @@ async fn run(args: &RunArgs) -> Result<()> {
     Ok(())
 }
 
+/// Runs the pairs or, in a process that they have started, one of their sides.
+async fn compare(other: &Path, args: &RunArgs) -> Result<()> {
+    let scenario = match args.scenarios[..] {
+        [] => Scenario::Realistic,
+        [scenario] => scenario,
+        _ => bail!("--against takes one scenario"),
+    };
+    let [(name, baseline)] = systems(scenario, args)[..] else {
+        bail!("--against takes one system that supports the scenario");
+    };
+    let Some(side) = paired::side() else {
+        return paired::compare(other, args.options.runs(scenario)).await;
+    };
+    let run = run_once(scenario, baseline, &args.options.in_directory(&side)).await?;
+    run.verdict()?;
+    paired::finish(measurements::summarize(scenario.name(), name, &[run]))
+}
+
+/// Returns the selected systems that support a scenario. `None` stands for Roost.
+fn systems(scenario: Scenario, args: &RunArgs) -> Vec<(&'static str, Option<Baseline>)> {
+    let roost = if args.options.tls { ROOST_TLS } else { ROOST };
+    let baselines = Baseline::ALL.into_iter().filter(|it| it.supports(scenario));
+    let mut systems = vec![(roost, None)];
+    systems.extend(baselines.map(|baseline| (baseline.name(), Some(baseline))));
+    systems.retain(|(name, baseline)| match &args.systems[..] {
+        [] => args.baselines || baseline.is_none(),
+        selected => selected.iter().any(|system| system == name),
+    });
+    systems
+}
+
+async fn run_once(
+    scenario: Scenario,
+    baseline: Option<Baseline>,
+    options: &ScenarioOptions,
+) -> Result<Run> {
+    match baseline {
+        Some(baseline) => baseline.run(scenario, options).await,
+        None => scenarios::run(scenario, options).await,
+    }
+}
+
 /// Interleaves the runs of all systems, so that slow drift in machine performance affects them
 /// equally. Saves results after each run, so that they survive an early exit.
 async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
     let options = &args.options;
     let runs = args.options.runs(scenario);
-    let baselines = Baseline::ALL.into_iter();
-    let baselines = baselines.filter(|baseline| args.baselines && baseline.supports(scenario));
-    let roost = if options.tls { ROOST_TLS } else { ROOST };
-    let mut systems = vec![(roost, None)];
-    systems.extend(baselines.map(|baseline| (baseline.name(), Some(baseline))));
-    let is_selected =
-        |name: &str| args.systems.is_empty() || args.systems.iter().any(|system| system == name);
-    systems.retain(|(name, _)| is_selected(name));
+    let systems = systems(scenario, args);
     let mut measured: Vec<Vec<Run>> = vec![Vec::new(); systems.len()];
     for round in 1..=runs {
         for ((name, baseline), runs_so_far) in systems.iter().zip(&mut measured) {
             progress::log(scenario.name(), &format!("{name}: run {round} of {runs}"));
-            runs_so_far.push(match baseline {
-                Some(baseline) => baseline.run(scenario, options).await?,
-                None => scenarios::run(scenario, options).await?,
-            });
+            runs_so_far.push(run_once(scenario, *baseline, options).await?);
             let measured = measurements::summarize(scenario.name(), name, runs_so_far);
             let verdict = runs_so_far.iter().try_for_each(Run::verdict);
             if round == runs || verdict.is_err() {

@@ -9,9 +9,9 @@ use crate::latency::Latencies;
 use crate::load::{GeneratorCommand, Load, Outcome};
 use crate::measurements::Run;
 use crate::procfs::{self, Usage};
-use crate::progress;
 use crate::scenario_options::ScenarioOptions;
 use crate::target::Target;
+use crate::{paired, progress};
 
 /// A system under load that has warmed up and is ready to be measured.
 pub(crate) struct MeasurementWindow<'a> {
@@ -44,6 +44,7 @@ impl<'a> MeasurementWindow<'a> {
         options: &'a ScenarioOptions,
     ) -> Result<Self> {
         let mut fleet = Fleet::start(target, load, options.processes).await?;
+        paired::barrier().await?;
         fleet.broadcast(GeneratorCommand::Go).await?;
         fleet.run_for(options.warm_up(), |_, _| ()).await?;
         Ok(Self {

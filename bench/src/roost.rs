@@ -1,6 +1,7 @@
 //! Roost under test: three node processes with the default configuration, and their resource usage.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use crate::target::Target;
 use crate::users::{self, Users};
 
 /// Environment variable with the path of the binary under test.
-const BINARY_ENV: &str = "ROOST_BIN";
+pub(crate) const BINARY_ENV: &str = "ROOST_BIN";
 /// Metric that counts the syncs of a node's write-ahead log.
 const SYNCS_METRIC: &str = "roost_storage_sync_latency_seconds_count";
 /// Time that a node gets to stop gracefully before it is killed.
@@ -100,13 +101,11 @@ impl Roost {
         configure: impl FnOnce(Config) -> Config,
     ) -> Result<Self> {
         let directory = options.cluster_dir();
-        let binary = std::env::var_os(BINARY_ENV)
-            .with_context(|| format!("{BINARY_ENV} must be set to the roost binary to measure"))?;
         if directory.exists() {
             fs::remove_dir_all(&directory)?;
         }
         let initial_nodes = nodes.min(NODES);
-        let mut config = configure(Config::new(binary, &directory))
+        let mut config = configure(Config::new(binary()?, &directory))
             .nodes(nodes)
             .bootstrap_nodes(initial_nodes)
             .shards(shards)
@@ -225,6 +224,15 @@ impl Roost {
         fs::remove_dir_all(&self.directory)?;
         Ok(())
     }
+}
+
+/// Returns the path of the binary under test.
+///
+/// # Errors
+/// Fails if [`BINARY_ENV`] is not set.
+pub(crate) fn binary() -> Result<OsString> {
+    std::env::var_os(BINARY_ENV)
+        .with_context(|| format!("{BINARY_ENV} must be set to the roost binary to measure"))
 }
 
 /// The metrics of all nodes, in the Prometheus text format.

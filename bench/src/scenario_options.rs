@@ -97,7 +97,7 @@ pub(crate) struct ScenarioOptions {
     /// Number of shards in the cluster, or 0 for the server's default.
     #[arg(long, default_value_t = 0)]
     pub(crate) shards: u32,
-    /// Active users in the realistic workload. Defaults to 20,000.
+    /// Active users in the realistic workload. Defaults to 15,000.
     #[arg(long, value_parser = clap::value_parser!(u32).range(100..))]
     users: Option<u32>,
     /// Messages per second in the realistic workload. Defaults to 100.
@@ -156,7 +156,7 @@ impl ScenarioOptions {
     }
 
     pub(crate) fn users(&self) -> u32 {
-        self.users.unwrap_or(if self.quick { 500 } else { 20_000 })
+        self.users.unwrap_or(if self.quick { 500 } else { 15_000 })
     }
 
     pub(crate) fn rate(&self) -> u32 {
@@ -169,6 +169,14 @@ impl ScenarioOptions {
 
     pub(crate) fn measurement_duration(&self) -> Duration {
         Duration::from_secs(if self.quick { 4 } else { 15 })
+    }
+
+    /// Returns these options with a subdirectory of `data`, for a cluster that runs next to others.
+    pub(crate) fn in_directory(&self, name: &str) -> Self {
+        Self {
+            data: self.data.join(name),
+            ..self.clone()
+        }
     }
 
     /// Returns the directory for Roost clusters.

@@ -11,11 +11,11 @@ use anyhow::Result;
 
 use crate::measurements::Run;
 use crate::procfs::{self, MachineCpu, Usage};
-use crate::progress;
 use crate::roost::Roost;
 use crate::scenario_options::ScenarioOptions;
 use crate::target::Target;
 use crate::workload::{Counts, Mix, Population, Workload};
+use crate::{paired, progress};
 
 /// CPU use of the machine above which latency mostly measures waiting for a CPU.
 pub(crate) const MACHINE_CPU_PERCENT_MAX: f64 = 60.0;
@@ -72,6 +72,7 @@ pub(crate) async fn measure(
         procfs::mib(procfs::usage(&target.pids)?.memory_bytes),
     );
     run.add("users", "users", options.users().into());
+    paired::barrier().await?;
     log("draining");
     if roost.is_some() {
         workload.drain().await?;
@@ -94,10 +95,12 @@ async fn paced(
     options: &ScenarioOptions,
 ) -> Result<Run> {
     let rate = options.rate();
+    paired::barrier().await?;
     workload
         .send_at_rate(rate, u64::from(rate) * options.warm_up().as_secs())
         .await?;
     workload.settle().await?;
+    paired::barrier().await?;
     let before = Reading::take(target, roost).await?;
     workload.shared.take_counts();
     workload
@@ -126,6 +129,7 @@ async fn saturated(
     roost: Option<&Roost>,
     seconds: u64,
 ) -> Result<Run> {
+    paired::barrier().await?;
     let before = Reading::take(target, roost).await?;
     workload
         .saturate(SATURATED_MESSAGES_PER_SECOND * seconds)
