@@ -1,5 +1,5 @@
 //! A device that uses Roost's native protocol like the client libraries: it has one cumulative ack
-//! in flight, acknowledges each frame of receipts, and sends a read mark once its ack is committed.
+//! in flight, acknowledges each frame of receipts, and sends a read mark right after its ack.
 //! The libraries themselves cannot share a connection between devices.
 
 use std::collections::HashMap;
@@ -35,6 +35,8 @@ pub(super) struct RoostDevice {
 struct Attachment {
     session: Session,
     received: Cursor,
+    /// The seq of the last ack that was sent and has not failed.
+    sent_seq: u64,
     is_ack_in_flight: bool,
     /// Read marks that wait for an ack or for the previous mark, by conversation.
     queued_marks: HashMap<String, ReadMark>,
@@ -118,6 +120,7 @@ impl RoostDevice {
         Ok(Attachment {
             session,
             received: Cursor::default(),
+            sent_seq: 0,
             is_ack_in_flight: false,
             queued_marks: HashMap::new(),
             marks_in_flight: HashMap::new(),
@@ -148,7 +151,10 @@ impl RoostDevice {
             Frame::Ack(response) => {
                 attachment.is_ack_in_flight = false;
                 match response.error {
-                    Some(error) => self.back_off(&error).await?,
+                    Some(error) => {
+                        attachment.sent_seq = 0;
+                        self.back_off(&error).await?;
+                    }
                     None => attachment.session.acked_seq = response.cursor.unwrap_or_default().seq,
                 }
             }
@@ -156,7 +162,14 @@ impl RoostDevice {
                 let mark = attachment.marks_in_flight.remove(&response.from);
                 let mark = mark.context("unexpected response to a read mark")?;
                 if let Some(error) = response.error {
-                    self.back_off(&error).await?;
+                    // A mark fails together with its ack.
+                    if error.code() != Code::NotDelivered
+                        || mark
+                            .up_to
+                            .is_some_and(|it| it.seq <= attachment.session.acked_seq)
+                    {
+                        self.back_off(&error).await?;
+                    }
                     attachment.queued_marks.entry(response.from).or_insert(mark);
                 }
             }
@@ -238,15 +251,15 @@ impl Attachment {
     }
 
     fn send_ack_and_marks(&mut self) {
-        let acked_seq = self.session.acked_seq;
-        if !self.is_ack_in_flight && self.received.seq > acked_seq {
-            self.is_ack_in_flight = true;
+        if !self.is_ack_in_flight && self.received.seq > self.session.acked_seq {
+            (self.is_ack_in_flight, self.sent_seq) = (true, self.received.seq);
             let cursor = Some(self.received);
             self.session.send(Request::Ack(Ack {
                 cursor,
                 unreadable: Vec::new(),
             }));
         }
+        let acked_seq = self.sent_seq.max(self.session.acked_seq);
         self.queued_marks.retain(|from, mark| {
             let must_wait = mark.up_to.is_some_and(|cursor| cursor.seq > acked_seq)
                 || self.marks_in_flight.contains_key(from);

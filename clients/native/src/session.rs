@@ -335,9 +335,9 @@ impl Session {
             return Ok(());
         }
         for chat in tx.pending_read_marks()? {
-            // The server rejects a mark beyond the committed cursor.
+            // A mark may follow its ack at once, because a failed ack ends the session.
             if let Some(mark @ ReadMark { position, .. }) = chat.read_mark()
-                && position.queue_position <= self.committed
+                && position.queue_position <= self.committed.max(self.acknowledged)
                 && self.read_marks.len() < IN_FLIGHT_MAX as usize
                 && !self.read_marks.contains_key(&chat.id)
             {

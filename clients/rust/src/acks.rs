@@ -102,6 +102,11 @@ impl Acks {
         self.committed
     }
 
+    /// Returns the highest cursor that is committed or in flight.
+    pub(crate) fn sent(&self) -> Option<Cursor> {
+        self.committed.max(self.in_flight)
+    }
+
     /// Whether every requested acknowledgment is committed or rejected.
     pub(crate) fn is_settled(&self) -> bool {
         self.outstanding().is_none()

@@ -405,8 +405,8 @@ impl Client {
     }
 
     /// Marks a chat as read up to a message, usually a [`&Delivery`](crate::Delivery). The read
-    /// mark is sent once that entry has been acknowledged and the acknowledgment is committed. This
-    /// call returns once the read mark is committed.
+    /// mark is sent once that entry has been acknowledged. This call returns once the read mark is
+    /// committed.
     ///
     /// # Errors
     /// - [`Error::Rejected`] if the mark is permanently rejected, for example with `NOT_DELIVERED`

@@ -1,5 +1,5 @@
-//! Read marks. Each conversation has at most one mark in flight, and a mark is sent only after the
-//! acknowledgment up to its cursor is committed.
+//! Read marks. Each conversation has at most one mark in flight, and a mark follows the
+//! acknowledgment of its cursor, so that the server can commit both together.
 
 use std::collections::BTreeMap;
 
@@ -41,16 +41,16 @@ struct Conversation {
 
 impl Conversation {
     /// Returns the highest pending mark that can be sent.
-    fn highest_sendable(&self, committed: Option<Cursor>) -> Option<&PendingMark> {
+    fn highest_sendable(&self, acked: Option<Cursor>) -> Option<&PendingMark> {
         let pending = self.pending.iter();
-        let sendable_marks = pending.filter(|mark| Some(mark.up_to) <= committed);
+        let sendable_marks = pending.filter(|mark| Some(mark.up_to) <= acked);
         sendable_marks.max_by_key(|mark| mark.up_to)
     }
 
-    fn has_next(&self, committed: Option<Cursor>, now: Instant) -> bool {
+    fn has_next(&self, acked: Option<Cursor>, now: Instant) -> bool {
         self.in_flight.is_none()
             && self.not_before.is_none_or(|until| until <= now)
-            && self.highest_sendable(committed).is_some()
+            && self.highest_sendable(acked).is_some()
     }
 
     fn complete(&mut self, up_to: Cursor, result: &Result<Cursor, Error>) {
@@ -91,18 +91,18 @@ impl ReadMarks {
             });
     }
 
-    pub(crate) fn has_next(&self, committed: Option<Cursor>, now: Instant) -> bool {
+    pub(crate) fn has_next(&self, acked: Option<Cursor>, now: Instant) -> bool {
         self.conversations
             .values()
-            .any(|conversation| conversation.has_next(committed, now))
+            .any(|conversation| conversation.has_next(acked, now))
     }
 
-    pub(crate) fn next(&mut self, committed: Option<Cursor>, now: Instant) -> Option<v1::ReadMark> {
+    pub(crate) fn next(&mut self, acked: Option<Cursor>, now: Instant) -> Option<v1::ReadMark> {
         let (from, conversation) = self
             .conversations
             .iter_mut()
-            .find(|(_, conversation)| conversation.has_next(committed, now))?;
-        let mark = conversation.highest_sendable(committed)?;
+            .find(|(_, conversation)| conversation.has_next(acked, now))?;
+        let mark = conversation.highest_sendable(acked)?;
         let up_to = mark.up_to;
         let message_ref = mark.message_ref;
         conversation.in_flight = Some(up_to);
@@ -121,7 +121,12 @@ impl ReadMarks {
             .min()
     }
 
-    pub(crate) fn handle_response(&mut self, response: v1::ReadResponse, now: Instant) {
+    pub(crate) fn handle_response(
+        &mut self,
+        response: v1::ReadResponse,
+        committed: Option<Cursor>,
+        now: Instant,
+    ) {
         let Some(conversation) = self.conversations.get_mut(&response.from) else {
             return;
         };
@@ -135,6 +140,10 @@ impl ReadMarks {
                 let up_to = response.up_to.map_or(requested_cursor, Cursor::from);
                 conversation.complete(requested_cursor, &Ok(up_to));
             }
+            // The acknowledgment failed, so the mark is sent again after its retry.
+            Some(rejection)
+                if rejection.code == v1::Code::NotDelivered
+                    && Some(requested_cursor) > committed => {}
             Some(rejection) if rejection.retryable => {
                 let delay = conversation.backoff.next_delay();
                 let delay = delay.max(rejection.retry_after.unwrap_or_default());

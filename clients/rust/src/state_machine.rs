@@ -209,7 +209,8 @@ impl State {
                 None => Effect::None,
             },
             server_frame::Frame::Read(response) => {
-                self.read_marks.handle_response(response, now);
+                self.read_marks
+                    .handle_response(response, self.acks.committed(), now);
                 Effect::None
             }
             server_frame::Frame::Watching(v1::Watching {}) => {
@@ -249,10 +250,9 @@ impl State {
 
     /// Returns whether [`next`](Self::next) would return a frame.
     pub(crate) fn has_next(&mut self, now: Instant) -> bool {
-        let committed = self.acks.committed();
         self.clock.is_some()
             && (self.has_acks_due(now)
-                || self.read_marks.has_next(committed, now)
+                || self.read_marks.has_next(self.acks.sent(), now)
                 || self.pipeline.has_next(now, &self.window)
                 || self.receipts.has_next(now, &self.window)
                 || self.ephemeral.has_next()
@@ -276,7 +276,7 @@ impl State {
                 return Some(client_frame::Frame::ReceiptAck(ack));
             }
         }
-        if let Some(mark) = self.read_marks.next(self.acks.committed(), now) {
+        if let Some(mark) = self.read_marks.next(self.acks.sent(), now) {
             return Some(client_frame::Frame::Read(mark));
         }
         if let Some(event) = self.ephemeral.next() {

@@ -88,15 +88,14 @@ export class Connection {
   readonly #submittedIds = new Set<string>()
   /** Chats with a flush already scheduled. */
   readonly #scheduledFlushes = new Set<string>()
-  /**
-   * Chats whose read mark cannot be sent until the server confirms this device's acknowledgment.
-   */
+  /** Chats whose read mark cannot be sent until this device has acknowledged their messages. */
   readonly #pendingReadMarks = new Set<string>()
   /** The read mark in flight for each chat, as `describeReadMark` returns it. */
   readonly #sentReadMarks = new Map<string, string>()
   #state: 'opening' | 'open' | 'ended' = 'opening'
   #hasFailed = false
   #writeQueue: Promise<void> = Promise.resolve()
+  /** The highest cursor that was sent or confirmed. A failed acknowledgment ends the session. */
   #acknowledgedCursor?: Cursor
   /** The seq at which the backlog ends, until it has been stored. */
   #backlogSeq? = Infinity
@@ -214,10 +213,9 @@ export class Connection {
         this.#enqueue(() => this.#handleReceipts(effect.receipts))
         return
       case 'acknowledged':
-        this.#acknowledgedCursor = effect.cursor
         if (this.#hasUnreadable)
           this.#enqueue(() => this.#writer.write((tx) => confirmUnreadable(tx, effect.cursor)))
-        for (const chat of this.#pendingReadMarks) this.flushChat(chat)
+        this.#advanceAcknowledged(effect.cursor)
         return
       case 'read':
         this.#enqueue(() => this.#handleReadResponse(effect.from || SYSTEM_CHAT, effect.isFinal))
@@ -324,9 +322,17 @@ export class Connection {
     this.#hasUnreadable = Boolean(unreadable?.length)
     for (const chat of readChats) this.#pendingReadMarks.add(chat)
     this.#runEffects([this.#session.acknowledge(cursor, unreadable)])
+    this.#advanceAcknowledged(cursor)
     for (const message of messages) if (message) broadcast({ type: 'message', message })
     this.#advanceBacklog(cursor.seq)
     onTransfersChanged()
+  }
+
+  /** Releases read marks without waiting, so that the server can commit them with the cursor. */
+  #advanceAcknowledged(cursor: Cursor): void {
+    if (!this.#acknowledgedCursor || !covers(this.#acknowledgedCursor, cursor))
+      this.#acknowledgedCursor = cursor
+    for (const chat of this.#pendingReadMarks) this.flushChat(chat)
   }
 
   async #handleReceipts(frame: Receipts): Promise<void> {

@@ -151,18 +151,19 @@ test('sign-in, connection state and sign-out propagate to all tabs', async (test
   assert.equal((await server.welcome()).hello?.user, 'carol')
 })
 
-test('a read mark is sent only after the acknowledgement is committed', async (test, server) => {
+test('a read mark follows its acknowledgment at once, and is repeated if that fails', async (test, server) => {
   const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()
   push(socket, 1n)
-  await socket.received.next()
+  assert.equal((await socket.received.next()).case, 'ack')
   await roost.markRead(BOB)
-  socket.emit({ case: 'receipts', value: {} })
-  assert.equal((await socket.received.next()).case, 'receiptAck')
-  socket.emit({ case: 'ack', value: { cursor: cursor(1n) } })
   const readMark = await socket.received.next()
   assert.ok(readMark.case === 'read')
   assert.deepEqual([readMark.value.from, readMark.value.upTo?.seq], [BOB, 1n])
+  socket.emit({ case: 'ack', value: { error: { code: Code.UNAVAILABLE, retryable: true } } })
+  socket.emit({ case: 'read', value: { from: BOB, error: { code: Code.NOT_DELIVERED } } })
+  const next = await server.welcome(undefined, { cursor: cursor(1n) })
+  assert.deepEqual(await next.received.next(), readMark)
 })
 
 test('handlers survive an exception, and two of them send only one reply', async (test, server, errors) => {

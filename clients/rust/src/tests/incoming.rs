@@ -196,7 +196,7 @@ async fn rejected_ack_is_reported_and_not_retried() {
 
 /// A read mark waits for the preceding ack, and is retried after a retryable rejection.
 #[tokio::test]
-async fn read_mark_waits_for_ack() {
+async fn read_mark_follows_its_ack_and_is_repeated_with_it() {
     let mut server = MockServer::start().await;
     let client = attached_client(&server);
     let mut session = server.welcome().await;
@@ -209,15 +209,29 @@ async fn read_mark_waits_for_ack() {
     let serve = async {
         session.assert_silent_for(Duration::from_millis(60)).await;
         client.ack(cursor(2));
-        assert_eq!(recv_ack(&mut session).await, 2);
-        commit(&session, 2).await;
-        for failure in [Some(error(Code::Overloaded)), None] {
+        let not_delivered = v1::Error {
+            retryable: false,
+            ..error(Code::NotDelivered)
+        };
+        for (ack_failure, failure) in [
+            (Some(Some(error(Code::Unavailable))), Some(not_delivered)),
+            (Some(None), Some(error(Code::Overloaded))),
+            (None, None),
+        ] {
+            if ack_failure.is_some() {
+                assert_eq!(recv_ack(&mut session).await, 2);
+            }
             let mark = session.recv_frame().await;
             let client_frame::Frame::Read(mark) = mark else {
                 panic!("expected a read mark, got {mark:?}");
             };
             assert_eq!(mark.up_to, Some(wire_cursor(2)));
             assert_eq!(mark.message_ref, Some(wire_cursor(700)));
+            if let Some(error) = ack_failure {
+                let cursor = Some(wire_cursor(2));
+                let response = server_frame::Frame::Ack(v1::AckResponse { cursor, error });
+                session.send_frame(response).await;
+            }
             session
                 .send_frame(server_frame::Frame::Read(v1::ReadResponse {
                     from: mark.from,
