@@ -1,12 +1,12 @@
 //! A single attachment or watch: its queue and receipt positions, its credits, and the pushes sent
 //! to it.
 
-use roost_base::ids::{DeviceId, NodeId, UserId};
+use roost_base::ids::{DeviceId, NodeId, UserRef};
 use roost_base::metrics;
 use roost_proto::peer::{
     AttachRequest, AttachmentEnded, EphemeralRequest, GrantCredits, MemoryReturned, Push, push,
 };
-use roost_proto::storage::Entry;
+use roost_proto::storage::{Entry, User};
 use roost_proto::v1::{self, Code, Epoch};
 use roost_state::shard::read::Reader;
 use roost_state::storage;
@@ -172,12 +172,17 @@ impl Attachment {
         &mut self,
         reader: &Reader<'_>,
         clock: &ShardClock,
-        user: &UserId,
+        user: (UserRef<'_>, &User),
     ) -> Result<bool, storage::Error> {
         let Some(queue) = &mut self.queue else {
             return Ok(false);
         };
-        if queue.entry_credits <= 0 || queue.byte_credits <= 0 || queue.needs_memory {
+        let is_up_to_date = queue.next_seq >= user.1.queue.next_seq && !queue.is_catching_up;
+        if is_up_to_date
+            || queue.entry_credits <= 0
+            || queue.byte_credits <= 0
+            || queue.needs_memory
+        {
             return Ok(false);
         }
         let mut max_entries =
@@ -186,7 +191,7 @@ impl Attachment {
         let max_bytes = max_bytes.min(queue.memory_credits);
         // Each repetition reads fewer entries.
         let (page, own_ranges) = loop {
-            let mut page = reader.entries(user.to_ref(), queue.next_seq, max_entries, max_bytes)?;
+            let mut page = reader.entries_of(user, queue.next_seq, max_entries, max_bytes)?;
             let mut own_ranges = queue.own_ranges.clone();
             page.remove_own_copies(self.device, &mut own_ranges);
             match count_fitting(&page.entries, queue.memory_credits) {
@@ -237,7 +242,7 @@ impl Attachment {
     pub(super) fn push_receipts(
         &mut self,
         reader: &Reader<'_>,
-        user: &UserId,
+        user: (UserRef<'_>, &User),
     ) -> Result<bool, storage::Error> {
         let Some(after) = self.receipts_after else {
             return Ok(false);
@@ -246,7 +251,7 @@ impl Attachment {
         if receipts_max == 0 {
             return Ok(false);
         }
-        let page = reader.receipts(user.to_ref(), after, receipts_max, BYTES_PER_PAGE)?;
+        let page = reader.receipts_of(user, after, receipts_max, BYTES_PER_PAGE)?;
         let last = page.receipts.last().map(|receipt| receipt.revision);
         let revision_reached = last.unwrap_or(page.missed_up_to);
         if revision_reached <= after {
@@ -255,7 +260,7 @@ impl Attachment {
         self.receipts_after = Some(revision_reached);
         self.notice_credits -= notice_cost(&page);
         self.push(push::Push::Receipts(page));
-        Ok(true)
+        Ok(revision_reached + 1 < user.1.receipts.next_revision)
     }
 
     /// Pushes an ephemeral event if the session has a credit for it.

@@ -295,11 +295,14 @@ impl Delivery {
             return Ok(false);
         }
         let reader = super::reader(&view);
+        // Read under the lock, so that the row is at least as recent as every attachment. A later
+        // change wakes the user again.
         let mut table = self.table.lock();
+        let row = reader.user(user.to_ref())?.unwrap_or_default();
         let mut has_more = false;
         for attachment in table.for_user(user) {
-            has_more |= attachment.push_entries(&reader, &self.clock, user)?;
-            has_more |= attachment.push_receipts(&reader, user)?;
+            has_more |= attachment.push_entries(&reader, &self.clock, (user.to_ref(), &row))?;
+            has_more |= attachment.push_receipts(&reader, (user.to_ref(), &row))?;
         }
         if has_more {
             table.wake(user);

@@ -4,7 +4,7 @@
 //! as deleted, even if their rows still exist.
 
 use roost_base::ids::{DeviceId, UserRef};
-use roost_proto::storage::{Device, Entry, Ownership};
+use roost_proto::storage::{Device, Entry, Ownership, User};
 use roost_proto::v1::{Range, Receipt, Receipts};
 
 use super::reader::Reader;
@@ -55,7 +55,22 @@ impl Reader<'_> {
         entries_max: usize,
         bytes_max: u64,
     ) -> Result<Slice, Error> {
-        let mut slice = self.read_slice(user_id, from_seq, entries_max, bytes_max)?;
+        let user = self.user(user_id)?.unwrap_or_default();
+        self.entries_of((user_id, &user), from_seq, entries_max, bytes_max)
+    }
+
+    /// Like [`Reader::entries`], with the user's row already read.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn entries_of(
+        &self,
+        (user_id, user): (UserRef<'_>, &User),
+        from_seq: u64,
+        entries_max: usize,
+        bytes_max: u64,
+    ) -> Result<Slice, Error> {
+        let mut slice = self.read_slice((user_id, user), from_seq, entries_max, bytes_max)?;
         // Reread the user's row after the entries, so that it accounts for entries that were
         // deleted concurrently.
         if !slice.skipped.is_empty() {
@@ -78,7 +93,7 @@ impl Reader<'_> {
 
     fn read_slice(
         &self,
-        user_id: UserRef<'_>,
+        (user_id, user): (UserRef<'_>, &User),
         from_seq: u64,
         entries_max: usize,
         bytes_max: u64,
@@ -87,10 +102,10 @@ impl Reader<'_> {
             next_seq: from_seq.max(1),
             ..Slice::default()
         };
-        let Some(user) = self.user(user_id)?.filter(|user| !user.removed) else {
+        if user.removed {
             return Ok(slice);
-        };
-        (slice.owner, slice.devices) = (user.owner, user.devices);
+        }
+        (slice.owner, slice.devices) = (user.owner, user.devices.clone());
         if slice.owner.discarded_copies_seq > 0 {
             slice.user = user_id.to_owned();
         }
@@ -131,14 +146,28 @@ impl Reader<'_> {
         max: usize,
         bytes_max: u64,
     ) -> Result<Receipts, Error> {
-        // Fast path: most reads find no new receipts, and the user's row is enough to detect that.
         let user = self.user(user_id)?.unwrap_or_default();
+        self.receipts_of((user_id, &user), after_revision, max, bytes_max)
+    }
+
+    /// Like [`Reader::receipts`], with the user's row already read.
+    ///
+    /// # Errors
+    /// Fails if the store fails or a row is corrupt.
+    pub fn receipts_of(
+        &self,
+        (user_id, user): (UserRef<'_>, &User),
+        after_revision: u64,
+        max: usize,
+        bytes_max: u64,
+    ) -> Result<Receipts, Error> {
         if user.receipts.next_revision <= after_revision.saturating_add(1) {
             return Ok(Receipts::default());
         }
         let mut receipts: Vec<Receipt> = Vec::new();
         let mut bytes = 0;
         let revisions = after_revision + 1..user.receipts.next_revision;
+        let expected_count = revisions.end - revisions.start;
         for row in self
             .numbered(rows::Receipt, revisions, |it| (user_id, it))
             .take(max)
@@ -151,9 +180,12 @@ impl Reader<'_> {
             }
             receipts.push(receipt);
         }
-        // Reread the user's row after the receipts, so that a concurrently deleted receipt is
+        // If receipts are absent, reread the user's row, so that a concurrently deleted receipt is
         // reported as missed instead of being silently skipped.
-        let user = self.user(user_id)?.unwrap_or_default();
+        let is_complete = receipts.len() as u64 == expected_count;
+        let reread = (!is_complete).then(|| self.user(user_id)).transpose()?;
+        let reread = reread.map(Option::unwrap_or_default);
+        let user = reread.as_ref().unwrap_or(user);
         let acked_revisions = user.devices.iter().map(|device| device.receipt_revision);
         let deleted_up_to = user
             .receipts
