@@ -225,12 +225,11 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
     result
 }
 
-/// Returns the number of worker threads: two per CPU, and at least 4. The spare threads keep
-/// heartbeats on time when a worker is blocked on the store or waiting for a CPU.
+/// Returns the number of worker threads: one per CPU, and at least 2, so that heartbeats stay on
+/// time while a worker is blocked on the store. More would mostly wake each other.
 fn worker_threads() -> usize {
-    const WORKERS_MIN: usize = 4;
-    std::thread::available_parallelism()
-        .map_or(WORKERS_MIN, |cores| WORKERS_MIN.max(2 * cores.get()))
+    const WORKERS_MIN: usize = 2;
+    std::thread::available_parallelism().map_or(WORKERS_MIN, |cores| WORKERS_MIN.max(cores.get()))
 }
 
 /// Prints the help or version if requested, or the help if no command was given. Any other parse

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::peer::Peers;
 
 /// Minimum interval between ticks.
-const TICK_INTERVAL: Duration = Duration::from_millis(50);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A node's tick, and the receipt acks that are waiting for it.
 pub struct Background {

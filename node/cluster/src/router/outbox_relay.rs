@@ -18,8 +18,9 @@ use prost::Message as _;
 use roost_base::failpoints::Failpoint;
 use roost_base::ids::{OutboxId, ShardId};
 use roost_base::{failpoints, metrics};
+use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    Done, Inbound, OutboxHead, OutboxTrim, Outcome, Proposal, command, outcome,
+    Done, Inbound, InboundItem, OutboxHead, OutboxTrim, Outcome, Proposal, command, outcome,
 };
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -46,6 +47,8 @@ const TRIM_ROWS: u64 = 1024;
 const TRIM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for which the destination delays messages to batch them, in milliseconds.
 const MESSAGE_LINGER_MS: u32 = 10;
+/// Maximum number of pending sent copies that are delayed like receipts.
+const LINGERING_COPIES_MAX: u64 = 16;
 
 type Route = (ShardId, OutboxId);
 
@@ -187,7 +190,7 @@ impl<'a> OutboxRelay<'a> {
             self.trim().await?;
         }
         let new_rows = head.next_number.saturating_sub(self.committed + 1);
-        if new_rows > 0 && self.forward(new_rows).await? {
+        if new_rows > 0 && self.forward(new_rows, signal).await? {
             self.replica
                 .trim_outbox_later(self.destination, self.committed);
             return Ok(true);
@@ -208,11 +211,11 @@ impl<'a> OutboxRelay<'a> {
     }
 
     /// Forwards one batch, out of at most `new_rows` rows. Returns false if there were none.
-    async fn forward(&mut self, new_rows: u64) -> Result<bool, Error> {
+    async fn forward(&mut self, new_rows: u64, signal: &WakeSignal) -> Result<bool, Error> {
         if !self.destination.is_copy_outbox() && new_rows < ROWS_MAX as u64 {
             tokio::time::sleep_until(self.router.background.next_tick()).await;
         }
-        let Some(mut inbound) = self.next_inbound()? else {
+        let Some(mut inbound) = self.next_inbound(self.committed)? else {
             return Ok(false);
         };
         self.pacer.wait_for_turn(&mut inbound, new_rows).await;
@@ -225,7 +228,18 @@ impl<'a> OutboxRelay<'a> {
         }
         let known_shards = inbound.shards;
         let (bytes, sent_at) = (inbound.encoded_len(), Instant::now());
-        let result = self.propose(inbound, ATTEMPT_TIMEOUT).await;
+        // A few copies for senders' other devices can wait for the destination's next log entry,
+        // unless another kind of row would wait behind them. All are then sent again together.
+        let may_linger = new_rows <= LINGERING_COPIES_MAX
+            && inbound.items.len() as u64 >= new_rows
+            && inbound.items.iter().all(is_sent_copy);
+        let result = tokio::select! {
+            biased;
+            result = self.propose(inbound, may_linger, ATTEMPT_TIMEOUT) => result,
+            result = self.wait_for_urgent_row(last_number, signal), if may_linger => {
+                return result.map(|()| true);
+            }
+        };
         self.copies_limit.record(bytes, sent_at.elapsed());
         let outcome = match result {
             Err(Error::Moved { shards }) if shards > known_shards => {
@@ -246,6 +260,18 @@ impl<'a> OutboxRelay<'a> {
         Ok(true)
     }
 
+    /// Completes once a row that is not a sent copy follows the row `after`.
+    async fn wait_for_urgent_row(&self, mut after: u64, signal: &WakeSignal) -> Result<(), Error> {
+        loop {
+            signal.notify.notified().await;
+            let rows = self.next_inbound(after)?.unwrap_or_default().items;
+            if !rows.iter().all(is_sent_copy) {
+                return Ok(());
+            }
+            after = rows.last().map_or(after, |row| row.number);
+        }
+    }
+
     /// Makes the source learn that the destination has split. Any batch has that effect, because it
     /// carries this node's shard count.
     async fn learn_split(&self, shards: u32) -> Result<bool, Error> {
@@ -258,8 +284,8 @@ impl<'a> OutboxRelay<'a> {
         }
     }
 
-    /// Reads the next rows that the destination has not committed yet.
-    fn next_inbound(&self) -> Result<Option<Inbound>, Error> {
+    /// Reads the rows that follow the row `after`.
+    fn next_inbound(&self, after: u64) -> Result<Option<Inbound>, Error> {
         let to_internal = |error: roost_state::storage::Error| Error::Internal(error.to_string());
         let view = self.replica.view();
         let reader = crate::replica::reader(&view);
@@ -271,7 +297,7 @@ impl<'a> OutboxRelay<'a> {
         reader
             .next_inbound(
                 (self.replica.shard(), self.destination),
-                self.committed + 1,
+                after + 1,
                 ROWS_MAX,
                 bytes_max,
             )
@@ -307,16 +333,24 @@ impl<'a> OutboxRelay<'a> {
             .items
             .last()
             .map_or(self.committed, |item| item.number);
-        drop(self.propose(inbound, Duration::from_millis(10)).await);
+        drop(
+            self.propose(inbound, false, Duration::from_millis(10))
+                .await,
+        );
         self.trim().await?;
         Ok(true)
     }
 
-    async fn propose(&self, inbound: Inbound, timeout: Duration) -> Result<Outcome, Error> {
+    async fn propose(
+        &self,
+        inbound: Inbound,
+        may_linger: bool,
+        timeout: Duration,
+    ) -> Result<Outcome, Error> {
         // A lingering burst would wait for another user's message, and then delay it.
         let inbound = if is_burst(&inbound) {
             encode(command::Command::Inbound(inbound))
-        } else if self.destination.is_copy_outbox() {
+        } else if self.destination.is_copy_outbox() && !may_linger {
             Proposal {
                 linger_ms: MESSAGE_LINGER_MS,
                 ..encode(command::Command::Inbound(inbound))
@@ -329,4 +363,9 @@ impl<'a> OutboxRelay<'a> {
             .propose_encoded(self.destination.shard(), inbound, timeout);
         proposal.await
     }
+}
+
+fn is_sent_copy(row: &InboundItem) -> bool {
+    let content = row.item.as_ref().and_then(|item| item.content.as_ref());
+    matches!(content, Some(Content::Copy(_)))
 }

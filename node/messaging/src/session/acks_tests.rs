@@ -147,11 +147,8 @@ async fn acks_linger_unless_urgent() {
         "an ack followed by a read mark should not linger"
     );
     assert!(matches!(acks.next().await, Frame::Read(_)));
-    assert!(
-        started.elapsed() < Linger::DELAY / 2,
-        "{:?}",
-        started.elapsed()
-    );
+    // It waits only for the node's tick.
+    assert!(started.elapsed() < Linger::DELAY, "{:?}", started.elapsed());
 
     tokio::time::sleep(Linger::DELAY).await;
     let started = Instant::now();

@@ -2,7 +2,7 @@
 //! response that does not fit closes the session. A client that does not read therefore loses its
 //! session, but never a message.
 
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
@@ -33,7 +33,6 @@ pub(super) fn channel(capacity: usize) -> (Outgoing, Frames) {
     let frames = Frames {
         frames: receiver,
         shared,
-        has_yielded: false,
     };
     (outgoing, frames)
 }
@@ -61,8 +60,6 @@ pub(super) struct Outgoing {
 pub struct Frames {
     frames: mpsc::UnboundedReceiver<ServerFrame>,
     shared: Arc<Shared>,
-    /// Whether this task has yielded to other tasks since the queue was last empty.
-    has_yielded: bool,
 }
 
 impl Outgoing {
@@ -128,16 +125,7 @@ impl Stream for Frames {
     type Item = ServerFrame;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ServerFrame>> {
-        // Yield once before the first frame. Under load, other tasks may produce more responses for
-        // the same client, which can then be written together.
-        if self.frames.size_hint().0 > 0 && !std::mem::replace(&mut self.has_yielded, true) {
-            // `yield_now` schedules this task after all other ready tasks. Calling the waker
-            // directly would schedule it before them.
-            let _ = pin!(tokio::task::yield_now()).poll(cx);
-            return Poll::Pending;
-        }
         let frame = self.frames.poll_next_unpin(cx);
-        self.has_yielded &= frame.is_ready();
         if let Poll::Ready(Some(_)) = &frame {
             metrics::OUTGOING_FRAMES.handle().decrement(1.0);
             self.shared.dequeued.notify_one();
