@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use crate::blobs::Blobs;
 use crate::context::{Health, JoinRequests, NodeContext, Placement, REQUEST_TIMEOUT};
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink, SyncCounts};
-use crate::raft::{CampaignLimit, GroupConfig, LogCacheLimit, RaftGroup, Timing};
+use crate::raft::{CacheLimit, CampaignLimit, GroupConfig, RaftGroup, Timing};
 use crate::replica::clock::ShardClock;
 use crate::replica::{
     self, BatchRules, JobQueues, ProposerLimits, ReplicaConfig, Replicas, RulesProvider,
@@ -68,7 +68,7 @@ async fn open_group(initial_members: Option<BTreeMap<ReplicaId, NodeId>>) -> Arc
         }),
         peers: Arc::new(MockPeers::new(|_, _| None)),
         timing: Timing::LOCAL,
-        log_cache_limit: LogCacheLimit::new(1 << 20),
+        cache_limit: CacheLimit::new(1 << 20),
         snapshot_limits: Arc::default(),
         initial_members,
         first_election_delay: Duration::ZERO,

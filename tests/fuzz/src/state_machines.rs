@@ -55,7 +55,7 @@ fn check_batching_and_retries(machine: &impl Machine, batches: &[Batch]) {
         assert_eq!(applied.outcomes.len(), batch.commands.len());
         let (writes, rows) = txn.finish();
         store
-            .write(Writes(writes))
+            .write(Writes(writes.into_ops()))
             .expect("failed to write to the store");
         cache = rows;
     }

@@ -602,7 +602,11 @@ async fn check_replica_replacement(on_leader: bool) -> Result<()> {
         async || {
             let mut pending = 0.0;
             for node in 1..=3 {
-                for name in ["roost_raft_lag_entries", "roost_raft_pending_apply_bytes"] {
+                for name in [
+                    "roost_raft_lag_entries",
+                    "roost_raft_pending_apply_bytes",
+                    "roost_raft_write_back_bytes",
+                ] {
                     pending += fixture
                         .cluster
                         .metric(node, name)

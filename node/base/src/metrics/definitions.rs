@@ -249,6 +249,9 @@ metrics! {
     Gauge ROW_CACHE_BYTES = "roost_raft_row_cache_bytes", Bytes;
         "Size of the decoded row caches of all replicas on this node, bounded by 256 KiB per \
          replica for each of six row kinds."
+    Gauge WRITE_BACK_BYTES = "roost_raft_write_back_bytes", Bytes;
+        "Size of the applied changes that this node's replicas have not written to the store yet, \
+         bounded by 2 MiB per replica and one sixth of storage.memory_bytes."
     Gauge PENDING_APPLY_BYTES = "roost_raft_pending_apply_bytes", Bytes;
         "Bytes of committed entries that this node's followers have deferred to apply in a \
          batch, bounded by 512 KiB per replica."

@@ -51,7 +51,7 @@ pub use group::{
     ChangeError, DesiredReplicas, GroupConfig, GroupFailure, Heartbeater, LeaderInfo, LogEnd,
     Members, MembershipStep, RaftGroup, Role, State, StateWatch,
 };
-pub use log::{LogCacheLimit, LogRetention};
+pub use log::{CacheLimit, LogRetention};
 pub use recovery::{Import, Survivor, recover};
 pub(crate) use replication::append_lag;
 pub use snapshot::{

@@ -72,7 +72,7 @@ pub async fn recover(survivor: Survivor) -> Result<(), Error> {
         survivor.replica,
         store,
         syncer,
-        super::LogCacheLimit::new(0),
+        super::CacheLimit::new(0),
         applied,
     )
     .await?;
@@ -141,6 +141,7 @@ impl Survivor {
             target.clone(),
             self.machine.clone(),
             Arc::new(|_| ()),
+            super::CacheLimit::new(0),
         )?;
         loop {
             let entries = log.read(next_index.., ENTRIES_BYTES_MAX)?;

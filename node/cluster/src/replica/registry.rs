@@ -31,7 +31,7 @@ use super::{
 use crate::context::NodeContext;
 use crate::peer::{LinkId, Peers};
 use crate::raft::{
-    CampaignLimit, GroupConfig, Heartbeater, LogCacheLimit, RaftGroup, Role, SNAPSHOTS_MAX,
+    CacheLimit, CampaignLimit, GroupConfig, Heartbeater, RaftGroup, Role, SNAPSHOTS_MAX,
     SnapshotLimits, SplitHold, Timing,
 };
 
@@ -91,7 +91,7 @@ pub struct Replicas {
     heartbeater: Heartbeater,
     /// Limits the concurrent campaigns of all replicas.
     pub campaign_limit: CampaignLimit,
-    log_cache_limit: LogCacheLimit,
+    cache_limit: CacheLimit,
     /// The highest shard count that this node has seen in a shard's state.
     pub(super) seen_shard_count: Arc<AtomicU32>,
     /// Notified when a split has created a replica on this node.
@@ -135,7 +135,7 @@ impl Replicas {
             metrics_round: AtomicU32::default(),
             faults: NodeFaults::default(),
             campaign_limit: CampaignLimit::default(),
-            log_cache_limit: LogCacheLimit::default(),
+            cache_limit: CacheLimit::default(),
             seen_shard_count: Arc::default(),
             child_opened: Notify::new(),
             copy_order: CopyOrder::default(),
@@ -194,7 +194,7 @@ impl Replicas {
             peers: Arc::clone(&self.peers),
             machine: self.machine(shard),
             timing: self.timing,
-            log_cache_limit: self.log_cache_limit.clone(),
+            cache_limit: self.cache_limit.clone(),
             snapshot_limits: Arc::clone(&self.snapshot_throttle),
             split_hold: self.split_hold(shard),
             initial_members: members,
@@ -229,7 +229,7 @@ impl Replicas {
         self.learn_shard_count(group.view().shards());
         self.by_id.write().insert(id, Arc::clone(&replica));
         self.by_shard.write().insert(shard, Arc::clone(&replica));
-        self.divide_log_cache();
+        self.divide_caches();
         Ok(replica)
     }
 
@@ -294,7 +294,7 @@ impl Replicas {
         let replica = self.by_shard.write().remove(&shard);
         if let Some(replica) = replica {
             self.by_id.write().remove(&replica.id());
-            self.divide_log_cache();
+            self.divide_caches();
             let role = replica.group().leader_info().borrow().role;
             if matches!(role, Role::Leader | Role::Stopped) {
                 let others = self.by_shard.read();
@@ -423,11 +423,11 @@ impl Replicas {
         })
     }
 
-    /// Divides the node's log cache equally among its replicas.
-    fn divide_log_cache(&self) {
+    /// Gives each replica an equal share of the log cache, and as much for its write-back cache.
+    fn divide_caches(&self) {
         let replica_count = self.by_shard.read().len().max(1) as u64;
         let share = self.context.config.storage.log_cache_bytes() / replica_count;
-        self.log_cache_limit
+        self.cache_limit
             .set(usize::try_from(share).unwrap_or(usize::MAX));
     }
 

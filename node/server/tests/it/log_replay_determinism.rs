@@ -20,7 +20,7 @@ use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_cluster::peer::simulated_network::Network;
 use roost_cluster::peer::{LinkId, LinkLimits, LinkPushes, Peers, Service};
 use roost_cluster::raft::{
-    CampaignLimit, GroupConfig, Heartbeater, LogCacheLimit, LogRetention, RaftGroup, Timing,
+    CacheLimit, CampaignLimit, GroupConfig, Heartbeater, LogRetention, RaftGroup, Timing,
 };
 use roost_cluster::rocks::{Options, RocksStore};
 use roost_cluster::syncer::Syncer;
@@ -251,7 +251,7 @@ impl RunningReplica {
             machine: Arc::new(command_generator::machine()),
             peers: Arc::clone(&peers),
             timing,
-            log_cache_limit: LogCacheLimit::new(1 << 20),
+            cache_limit: CacheLimit::new(1 << 20),
             snapshot_limits: Arc::default(),
             initial_members: Some(members()),
             first_election_delay: Duration::ZERO,

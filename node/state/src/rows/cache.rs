@@ -51,6 +51,8 @@ pub(super) struct Slot {
     pub(super) value: Option<Box<dyn Value>>,
     pub(super) is_borrowed: bool,
     is_dirty: bool,
+    /// Whether the row is known to be absent, apart from a change that has not been encoded yet.
+    is_absent: bool,
     /// Stored size of the key and value.
     bytes: usize,
 }
@@ -76,8 +78,8 @@ impl RowCache {
     }
 
     /// Passes each row that was modified since the last call to `put`, with `None` if it was
-    /// deleted. A borrowed row is left for the next call.
-    pub(super) fn flush(&mut self, mut put: impl FnMut(&Bytes, Option<Bytes>)) {
+    /// deleted, and whether it is new. A borrowed row is left for the next call.
+    pub(super) fn flush(&mut self, mut put: impl FnMut(&Bytes, Option<Bytes>, bool)) {
         for (_, table) in &mut self.tables {
             table.dirty.retain(|index| {
                 let (key, slot) = table.rows.get_index_mut(*index).expect("a stable index");
@@ -86,7 +88,10 @@ impl RowCache {
                     table.bytes -= slot.bytes;
                     slot.bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
                     table.bytes += slot.bytes;
-                    put(key, value);
+                    let is_new = std::mem::replace(&mut slot.is_absent, value.is_none());
+                    if !(is_new && slot.is_absent) {
+                        put(key, value, is_new);
+                    }
                 }
                 slot.is_dirty
             });
@@ -99,7 +104,7 @@ impl RowCache {
         for (key, slot) in tables.flat_map(|(_, table)| &mut table.rows) {
             if range.contains(key) {
                 assert!(!slot.is_borrowed, "a borrowed row cannot be deleted");
-                (slot.value, slot.is_dirty) = (None, false);
+                (slot.value, slot.is_dirty, slot.is_absent) = (None, false, true);
             }
         }
     }
@@ -116,11 +121,13 @@ impl RowTable {
         key: &[u8],
         value: Option<Box<dyn Value>>,
         bytes: usize,
+        is_absent: bool,
     ) -> usize {
         let slot = Slot {
             value,
             is_borrowed: false,
             is_dirty: false,
+            is_absent,
             bytes: key.len() + bytes,
         };
         self.bytes += slot.bytes;

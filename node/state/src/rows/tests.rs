@@ -2,9 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -19,7 +20,7 @@ use super::cache::TABLE_BYTES_MAX;
 use super::*;
 use crate::storage::keys::{self, KeyParts, StatePrefix};
 use crate::storage::memory::MemoryStore;
-use crate::storage::{Batch, Error, Op, Store as _, value};
+use crate::storage::{Batch, Error, Op, Read, Store as _, WriteBack, value};
 use crate::testing::shard_fixture::{STATE_PREFIX, Shard};
 
 const STATE: StatePrefix = StatePrefix {
@@ -316,7 +317,11 @@ fn row_cache_carries_over_to_next_batch() {
     txn.put(User, UserRef::new("bob"), user(20));
     txn.delete(User, UserRef::new("eve"));
     let (ops, cache) = txn.finish();
-    assert_eq!(ops.len(), 2, "rows that were only read must not be written");
+    assert_eq!(
+        ops.into_ops().len(),
+        2,
+        "rows that were only read must not be written"
+    );
 
     let txn = Txn::with_cache(&store, STATE, cache);
     let counts = ["ann", "bob", "eve"].map(|name| read_marks(&txn, name));
@@ -470,16 +475,19 @@ fn broken_invariant_is_reported_and_panics_in_debug_builds() {
 }
 
 /// Runs transactions of (operation, key, argument) on one row type and on a map, and compares them.
-fn check_against_map<R: Row>(row: R, (key, value): Makers<R>, txns: &[Vec<(u8, u8, u8)>]) {
-    let (store, mut cache) = (MemoryStore::new(), RowCache::default());
+/// Each transaction goes through a write-back cache, which is then flushed if its flag is set.
+fn check_against_map<R: Row>(row: R, (key, value): Makers<R>, txns: &[(Vec<Step>, bool)]) {
+    let disk = MemoryStore::new();
+    let (store, mut cache) = (WriteBack::new(Arc::new(disk.clone())), RowCache::default());
     let mut model = BTreeMap::new();
+    let mut flushed_model = BTreeMap::new();
     let bytes = |number| Bytes::copy_from_slice(&row.key(STATE, key(number)));
     let scan = |txn: &Txn<'_>, range| -> Vec<_> {
         scan_range(txn, row, range)
             .map(|it| it.unwrap().1)
             .collect()
     };
-    for operations in txns {
+    for (operations, is_flushed) in txns {
         let txn = Txn::with_cache(&store, STATE, cache);
         for &(operation, first, length) in operations {
             let (numbers, range) = (first..first + length, bytes(first)..bytes(first + length));
@@ -515,21 +523,63 @@ fn check_against_map<R: Row>(row: R, (key, value): Makers<R>, txns: &[Vec<(u8, u
                 ),
             }
         }
-        let ops;
-        (ops, cache) = txn.finish();
-        store.write(Batch(ops)).unwrap();
-        assert!(
-            scan(&Txn::new(&store, STATE), row.range(STATE, ()))
-                .iter()
-                .eq(model.values())
-        );
+        let writes;
+        (writes, cache) = txn.finish();
+        store.write_later(writes).unwrap();
+        let all_rows = |store: &dyn Read| scan(&Txn::new(store, STATE), row.range(STATE, ()));
+        assert!(all_rows(&store).iter().eq(model.values()));
+        if *is_flushed {
+            assert!(all_rows(&*store.snapshot()).iter().eq(model.values()));
+            assert_eq!(store.bytes(), 0);
+        }
+        if store.bytes() == 0 {
+            flushed_model = model.clone();
+        }
+        assert!(all_rows(&disk).iter().eq(flushed_model.values()));
     }
+    if R::RULES.caching == Caching::WriteOnce {
+        assert_one_put_per_delete(&disk);
+    }
+}
+
+/// Checks the precondition of RocksDB's `SingleDelete`.
+fn assert_one_put_per_delete(disk: &MemoryStore) {
+    let mut keys = BTreeSet::new();
+    for op in disk.unsynced_ops() {
+        match op {
+            Op::Put(_, key, _) => assert!(keys.insert(key), "a row was overwritten"),
+            Op::Delete(_, key) => drop(keys.remove(&key)),
+            Op::DeleteRange(_, range) => keys.retain(|key| !range.contains(key)),
+        }
+    }
+}
+
+#[test]
+fn short_lived_rows_never_reach_the_store() {
+    let disk = MemoryStore::new();
+    let (store, mut cache) = (WriteBack::new(Arc::new(disk.clone())), RowCache::default());
+    let (ann, holder) = (UserRef::new("ann"), UserHash([1; 16]));
+    for entries in [1, 0] {
+        let txn = Txn::with_cache(&store, STATE, cache);
+        let mut share = txn.modify_or_default(QueueShare, (ann, holder)).unwrap();
+        share.entries = entries;
+        drop(share);
+        match entries {
+            0 => txn.delete(Entry, (ann, 1)),
+            _ => txn.put(Entry, (ann, 1), stored::Entry::default()),
+        }
+        let writes;
+        (writes, cache) = txn.finish();
+        store.write_later(writes).unwrap();
+    }
+    store.flush().unwrap();
+    assert_eq!(disk.unsynced_ops(), []);
 }
 
 proptest! {
     #[test]
     fn reads_see_pending_writes_and_deleted_ranges(
-        txns in vec(vec((0..6_u8, 0..5_u8, 0..5_u8), 0..20), 1..5),
+        txns in vec((vec((0..6_u8, 0..5_u8, 0..5_u8), 0..6), prop::bool::weighted(0.2)), 1..20),
     ) {
         let number = |number| Number { number };
         check_against_map(InboundMark, (|it| OutboxId(it.into()), number), &txns);
@@ -539,6 +589,9 @@ proptest! {
         check_against_map(Entry, (|it| (UserRef::new("ann"), it.into()), entry), &txns);
     }
 }
+
+/// An operation, a key and an argument.
+type Step = (u8, u8, u8);
 
 /// Functions that build a row type's keys and values from numbers.
 type Makers<R> = (

@@ -6,7 +6,6 @@
 
 use std::any::Any;
 use std::cell::RefCell;
-use std::collections::{BTreeMap, btree_map};
 use std::ops::{Bound, Deref, DerefMut, Range};
 
 use bytes::Bytes;
@@ -15,31 +14,15 @@ use super::cache::{RowCache, Value};
 use super::rules::{Caching, Row};
 use super::view::{Scan, View};
 use crate::storage::keys::{KeyBytes, STATE_PREFIX_BYTES, StatePrefix};
-use crate::storage::{Column, Error, Op, Read, value};
+use crate::storage::{Column, Error, Op, Read, WriteSet, overlay, value};
 
 const BORROWED: &str = "a borrowed row must be accessed through its `RowMut`";
-
-/// The new state of a row.
-#[derive(Default)]
-struct PendingWrite {
-    /// `None` if the row is deleted.
-    value: Option<Bytes>,
-    /// Whether the row is absent from the store. If so, deleting it in the same transaction does
-    /// not require a write.
-    is_new: bool,
-    /// Whether the row was deleted and then set again in this transaction. The store receives both
-    /// writes, because it deletes entries with RocksDB's `SingleDelete`, which allows only one put
-    /// per delete.
-    is_replaced: bool,
-}
 
 /// A transaction that reads from the store and buffers writes to the state column family.
 pub struct Txn<'a> {
     store: &'a dyn Read,
     prefix: StatePrefix,
-    /// Deleted ranges. These deletes precede everything in `pending_writes`.
-    deleted_ranges: RefCell<Vec<Range<Bytes>>>,
-    pending_writes: RefCell<BTreeMap<Bytes, PendingWrite>>,
+    writes: RefCell<WriteSet>,
     cache: RefCell<RowCache>,
     /// Keys of the borrowed rows that are not cached.
     borrowed: RefCell<Vec<KeyBytes>>,
@@ -77,8 +60,7 @@ impl<'a> Txn<'a> {
         Self {
             store,
             prefix,
-            deleted_ranges: RefCell::default(),
-            pending_writes: RefCell::default(),
+            writes: RefCell::default(),
             cache: cache.into(),
             borrowed: RefCell::default(),
             broken_invariant: RefCell::default(),
@@ -95,28 +77,18 @@ impl<'a> Txn<'a> {
     /// Returns all writes: range deletes first, then individual rows in key order.
     #[must_use]
     pub fn into_ops(self) -> Vec<Op> {
-        self.finish().0
+        self.finish().0.into_ops()
     }
 
-    /// Like [`Txn::into_ops`], but also returns the row cache for the next transaction. The cache
-    /// is valid once all writes are stored.
+    /// Returns all writes, and the row cache for the next transaction. The cache is valid once the
+    /// writes are stored.
     #[must_use]
-    pub fn finish(self) -> (Vec<Op>, RowCache) {
+    pub fn finish(self) -> (WriteSet, RowCache) {
         debug_assert_eq!(self.broken_invariant(), None, "broken invariant");
         self.flush();
         let mut cache = self.cache.into_inner();
         cache.shrink();
-        let ranges = self.deleted_ranges.into_inner().into_iter();
-        let writes = self.pending_writes.into_inner();
-        let mut ops = Vec::with_capacity(ranges.len() + writes.len());
-        ops.extend(ranges.map(|range| Op::DeleteRange(Column::State, range)));
-        for (key, row) in writes {
-            if row.is_replaced || row.value.is_none() {
-                ops.push(Op::Delete(Column::State, key.clone()));
-            }
-            ops.extend(row.value.map(|value| Op::Put(Column::State, key, value)));
-        }
-        (ops, cache)
+        (self.writes.into_inner(), cache)
     }
 
     /// Borrows a row, if it exists.
@@ -168,26 +140,13 @@ impl<'a> Txn<'a> {
             );
             let ordinal = range.start.get(STATE_PREFIX_BYTES).copied();
             self.cache.borrow_mut().forget(ordinal, &range);
-            (self.pending_writes.borrow_mut()).retain(|key, _| is_kept(key));
-            self.deleted_ranges.borrow_mut().push(range);
+            self.writes.borrow_mut().delete_range(range);
         }
     }
 
     /// Sets or deletes a key that belongs to no cached row type.
     pub fn write_raw(&self, key: Bytes, value: Option<Bytes>, is_new: bool) {
-        match (self.pending_writes.borrow_mut().entry(key), value) {
-            (btree_map::Entry::Occupied(row), None) if row.get().is_new => drop(row.remove()),
-            (row, None) => *row.or_default() = PendingWrite::default(),
-            (btree_map::Entry::Occupied(row), value) => {
-                let row = row.into_mut();
-                row.is_replaced |= row.value.is_none();
-                row.value = value;
-            }
-            (row, value) => {
-                let row = row.or_default();
-                (row.value, row.is_new) = (value, is_new);
-            }
-        }
+        self.writes.borrow_mut().write(key, value, is_new);
     }
 
     fn write<R: Row>(&self, key: &[u8], value: Option<R::Value>, is_new: bool) {
@@ -196,7 +155,7 @@ impl<'a> Txn<'a> {
             let mut cache = self.cache.borrow_mut();
             let table = cache.table(R::ORDINAL);
             let index =
-                (table.rows.get_index_of(key)).unwrap_or_else(|| table.insert(key, None, 0));
+                (table.rows.get_index_of(key)).unwrap_or_else(|| table.insert(key, None, 0, false));
             assert!(!table.rows[index].is_borrowed, "{BORROWED}");
             table.rows[index].value = value.map(|value| Box::new(value) as _);
             table.mark_dirty(index);
@@ -232,7 +191,12 @@ impl<'a> Txn<'a> {
                 None => {
                     let stored = self.get_raw(&key)?;
                     let value = decode(&stored)?.map(|value| value as Box<dyn Value>);
-                    table.insert(&key, value, stored.map_or(0, |it| it.len()))
+                    table.insert(
+                        &key,
+                        value,
+                        stored.as_ref().map_or(0, Bytes::len),
+                        stored.is_none(),
+                    )
                 }
             };
             let slot = &mut table.rows[index];
@@ -262,22 +226,9 @@ impl<'a> Txn<'a> {
 
     /// Encodes the modified cached rows.
     fn flush(&self) {
-        let mut writes = self.pending_writes.borrow_mut();
+        let mut writes = self.writes.borrow_mut();
         let mut cache = self.cache.borrow_mut();
-        cache.flush(|key, value| writes.entry(key.clone()).or_default().value = value);
-    }
-
-    fn is_range_deleted(&self, key: &[u8]) -> bool {
-        let ranges = self.deleted_ranges.borrow();
-        ranges.iter().any(|range| range.contains(key))
-    }
-
-    /// Returns the first pending write in a range.
-    fn first_pending(&self, start: &Bound<Bytes>, end: &Bytes) -> Option<(Bytes, Option<Bytes>)> {
-        let writes = self.pending_writes.borrow();
-        let mut rest = writes.range::<Bytes, _>((start.as_ref(), Bound::Unbounded));
-        let (key, row) = rest.next().filter(|(key, _)| *key < end)?;
-        Some((key.clone(), row.value.clone()))
+        cache.flush(|key, value, is_new| writes.write(key.clone(), value, is_new));
     }
 }
 
@@ -298,11 +249,8 @@ impl View for Txn<'_> {
     /// Does not see the changes to cached rows.
     fn get_raw(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.assert_not_borrowed(key);
-        match self.pending_writes.borrow().get(key) {
-            Some(row) => Ok(row.value.clone()),
-            None if self.is_range_deleted(key) => Ok(None),
-            None => self.store.get(Column::State, key),
-        }
+        let pending = self.writes.borrow().get(key);
+        pending.map_or_else(|| self.store.get(Column::State, key), Ok)
     }
 
     /// The transaction can be written to during the scan. The range must not have borrowed rows.
@@ -314,33 +262,20 @@ impl View for Txn<'_> {
         {
             self.flush();
         }
-        let end = range.end.max(range.start.clone());
-        let stored = self
-            .store
-            .scan(Column::State, range.start.clone()..end.clone());
-        let mut stored = stored.peekable();
-        let mut start = Bound::Included(range.start);
-        Box::new(std::iter::from_fn(move || {
-            loop {
-                let pending = self.first_pending(&start, &end);
-                let is_first = |key: &Bytes| pending.as_ref().is_none_or(|it| *key < it.0);
-                let (key, value) =
-                    match stored.next_if(|row| row.as_ref().map_or(true, |it| is_first(&it.0))) {
-                        Some(Err(error)) => return Some(Err(error)),
-                        Some(Ok((key, _))) if self.is_range_deleted(&key) => (key, None),
-                        Some(Ok((key, value))) => (key, Some(value)),
-                        None => {
-                            let pending = pending?;
-                            stored.next_if(|row| row.as_ref().is_ok_and(|it| it.0 == pending.0));
-                            pending
-                        }
-                    };
-                start = Bound::Excluded(key.clone());
-                if let Some(value) = value {
-                    return Some(Ok((key, value)));
-                }
-            }
-        }))
+        if range.is_empty() {
+            return Box::new(std::iter::empty());
+        }
+        self.writes.borrow_mut().sort(&range);
+        let stored = self.store.scan(Column::State, range.clone());
+        let first_pending =
+            move |start: Bound<&Bytes>| self.writes.borrow().rows_in(start, &range.end).next();
+        let is_range_deleted = |key: &[u8]| self.writes.borrow().is_range_deleted(key);
+        Box::new(overlay(
+            stored,
+            range.start,
+            first_pending,
+            is_range_deleted,
+        ))
     }
 }
 

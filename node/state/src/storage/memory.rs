@@ -76,6 +76,13 @@ impl MemoryStore {
         }
     }
 
+    /// Returns the writes since the last sync, in order.
+    #[cfg(test)]
+    pub(crate) fn unsynced_ops(&self) -> Vec<Op> {
+        let disk = self.shared.disk.lock();
+        disk.unsynced.iter().flat_map(|it| it.0.clone()).collect()
+    }
+
     /// Returns the data that is guaranteed to survive a crash.
     #[must_use]
     pub fn durable(&self) -> Arc<dyn Read> {

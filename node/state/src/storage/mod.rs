@@ -10,11 +10,17 @@
 pub mod keys;
 pub mod memory;
 pub mod value;
+mod write_back;
+mod write_set;
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+
+pub use self::write_back::WriteBack;
+pub use self::write_set::WriteSet;
+pub(crate) use self::write_set::overlay;
 
 /// A column family: a separate key space within the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -21,7 +21,7 @@ use roost_client::Credentials;
 use roost_proto::accounts::{ListDevicesRequest, Profile};
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::{self, Ping};
-use roost_test_harness::test_cluster::{Setup, TestCluster};
+use roost_test_harness::test_cluster::{Setup, TestCluster, poll_until};
 use roost_test_harness::xmpp_client::HEADER;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -33,6 +33,7 @@ use super::raw_clients::{
 use super::request_generator::PROTOCOL;
 use super::shared_budget_exhaustion::{request_upload_slot, upload};
 use super::{accounts, add_users, hello, log_in_xmpp, raw_clients, send_texts, start};
+use crate::STEP_TIMEOUT;
 use crate::invalid_connections::PREFACE;
 
 /// Limits from `docs/operate/security.md` for a hostile connection with at most one session, in
@@ -359,6 +360,12 @@ async fn idle_session_stays_within_memory_assumed_by_sessions_max() -> Result<()
                 sessions.buffered(10).try_collect().await
             };
         let _warm_up_sessions = connect(&probe.cluster, &users[..WARM_UP]).await?;
+        // Writing the new accounts to the store takes memory that is not the sessions'.
+        poll_until(STEP_TIMEOUT, "the accounts to be written", async || {
+            let bytes = probe.cluster.metric(1, "roost_raft_write_back_bytes");
+            Ok((bytes.await? == Some(0.0)).then_some(()))
+        })
+        .await?;
         probe.reset()?;
         let connections = connect(&probe.cluster, &users[WARM_UP..]).await?;
         let case = format!("{transport:?}");

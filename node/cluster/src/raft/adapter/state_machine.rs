@@ -97,7 +97,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> ViewSnapshotBuilder {
         ViewSnapshotBuilder {
-            flush_result: self.applier.flush().map(drop),
+            flush_result: self.applier.flush(),
             generations: self.generations.clone(),
             log: self.log.clone(),
         }

@@ -1,14 +1,14 @@
 //! The sole writer of a replica's state: applies committed entries in order, exactly once.
 //!
-//! A single write batch holds the entries' changes, the last applied log id and the membership. The
-//! batch is not synced. The node has a single write-ahead log, so after a crash the log and the
-//! state reflect the same point in time, and openraft reapplies the later entries.
+//! The entries' changes, the last applied log id and the membership are written together, through
+//! a [write-back cache](roost_state::storage::WriteBack) and without a sync. After a crash,
+//! openraft reapplies the entries whose changes were lost.
 //!
 //! Entries proposed by another replica are deferred and applied in bulk. No local caller is waiting
-//! for their outcomes, and applying them in one large batch is much faster. A row that one entry
-//! writes and a later entry deletes never reaches the store. An entry proposed by this replica is
-//! applied immediately, along with all deferred entries before it, so a leader's state is always up
-//! to date. Only openraft's worker applies entries, so any error stops the group.
+//! for their outcomes, and applying them in one large batch is much faster. An entry proposed by
+//! this replica is applied immediately, along with all deferred entries before it, so a leader's
+//! state is always up to date. Only openraft's worker applies entries, so any error stops the
+//! group.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,6 +21,7 @@ use roost_state::shard::{Effects, Machine, RowCache, Txn};
 use roost_state::storage::Error;
 use roost_state::storage::keys::StatePrefix;
 
+use super::super::log::CacheLimit;
 use super::super::types::{
     BatchBytes, Entry, Outcomes, Payload, Progress, StoredMembership, codec,
 };
@@ -30,6 +31,9 @@ use super::split::ChildGroup;
 
 /// Maximum size of the deferred entries, in bytes.
 const DEFERRED_BYTES_MAX: usize = 512 * 1024;
+/// Maximum size of the applied changes that wait in memory for the replica's periodic maintenance,
+/// in bytes. Writing them delays the next entry.
+const WRITE_BACK_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of entries that are applied on an async worker. More take milliseconds, during
 /// which the worker's other tasks would wait, and possibly no thread would poll the sockets.
 const INLINE_ENTRIES_MAX: usize = 16;
@@ -43,6 +47,7 @@ pub(crate) struct Applier {
     generations: Arc<StateGenerations>,
     machine: Arc<dyn Machine>,
     effects: EffectSink,
+    cache_limit: CacheLimit,
     progress: Progress,
     /// Row cache for the current state.
     row_cache: RowCache,
@@ -67,6 +72,7 @@ impl Applier {
         generations: Arc<StateGenerations>,
         machine: Arc<dyn Machine>,
         effects: EffectSink,
+        cache_limit: CacheLimit,
     ) -> Result<Self, Error> {
         Ok(Self {
             replica,
@@ -74,6 +80,7 @@ impl Applier {
             generations,
             machine,
             effects,
+            cache_limit,
             row_cache: RowCache::default(),
             row_cache_gauge: metrics::ROW_CACHE_BYTES.handle(),
             deferred: DeferredEntries {
@@ -121,7 +128,14 @@ impl Applier {
         if !needs_immediate_apply && self.deferred.bytes <= DEFERRED_BYTES_MAX {
             return Ok(vec![Outcomes::default(); new_entries.len()]);
         }
-        Ok(self.flush()?.split_off(previous_len))
+        let outcomes = self.apply()?.split_off(previous_len);
+        let bytes_max = WRITE_BACK_BYTES_MAX.min(self.cache_limit.bytes());
+        // Nodes act on the meta shard's state, so it is written at once.
+        if self.generations.store.bytes() > bytes_max || self.machine.has_effects_on_all_replicas()
+        {
+            self.generations.flush()?;
+        }
+        Ok(outcomes)
     }
 
     /// Whether this node needs an entry's outcome and effects immediately.
@@ -130,8 +144,14 @@ impl Applier {
         proposer == self.replica.0 || self.machine.has_effects_on_all_replicas()
     }
 
-    /// Applies the deferred entries. After an error, the group must stop.
-    pub(crate) fn flush(&mut self) -> Result<Vec<Outcomes>, Error> {
+    /// Applies the deferred entries, and writes all changes to the store. After an error, the group
+    /// must stop.
+    pub(crate) fn flush(&mut self) -> Result<(), Error> {
+        self.apply()?;
+        self.generations.flush()
+    }
+
+    fn apply(&mut self) -> Result<Vec<Outcomes>, Error> {
         if self.deferred.entries.len() > INLINE_ENTRIES_MAX {
             block_in_place(|| self.apply_deferred())
         } else {
@@ -202,14 +222,17 @@ impl Applier {
             metrics::INVARIANT_FAILURES.handle().increment(1);
             tracing::error!(replica = %self.replica, row, rule, "a written row breaks an invariant; please report this bug");
         }
-        let (mut ops, mut row_cache) = txn.finish();
+        let (mut writes, mut row_cache) = txn.finish();
         if let (Some(child), Some(effects)) = (split, effects.last_mut()) {
             let child = ChildGroup::of_split(child, self.replica, &progress);
-            effects.child_replica = self.generations.apply_split(child, &ops, &progress)?;
+            effects.child_replica =
+                self.generations
+                    .apply_split(child, &writes.into_ops(), &progress)?;
             row_cache = RowCache::default();
         } else {
-            ops.push(progress_row(view.prefix(), &progress));
-            self.generations.write_applied(ops)?;
+            let (key, value) = progress_row(view.prefix(), &progress);
+            writes.write(key, Some(value), false);
+            self.generations.write_applied(writes)?;
         }
         if needs_snapshot {
             self.generations.capture_check_snapshot()?;

@@ -8,18 +8,24 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use roost_base::ids::{ReplicaId, ShardId};
 use roost_proto::storage::{LocalReplica, ReplicaState};
 use roost_state::shard::SplitCopy;
 use roost_state::shard::read::Reader;
 use roost_state::storage::keys::{Key, StatePrefix, generation_range, replica_state_range};
-use roost_state::storage::{Batch, Column, Error, Op, Read, Store, value};
+use roost_state::storage::{Batch, Column, Error, Op, Read, Store, WriteBack, value};
 use tokio::time::Instant;
 
 use super::super::types::codec::{self, read_row};
 use super::super::types::{Progress, StateSnapshot};
+use super::blocking::block_in_place;
 use crate::space::Reservation;
+
+/// Maximum size of the cached changes that are written on an async worker, in bytes. More take
+/// milliseconds, during which the worker's other tasks would wait.
+const INLINE_FLUSH_BYTES_MAX: usize = 64 << 10;
 
 /// Read access to a replica's applied state. The generation stays on disk as long as the view
 /// exists, so hold a view only for the duration of one request.
@@ -98,7 +104,7 @@ pub(super) struct PendingSplit {
 
 /// The state generations of one replica.
 pub(crate) struct StateGenerations {
-    store: Arc<dyn Store>,
+    pub(super) store: Arc<WriteBack>,
     shard: ShardId,
     current: RwLock<Arc<Generation>>,
     /// Replaced generations that a view may still use.
@@ -140,7 +146,7 @@ impl StateGenerations {
         store.write(batch)?;
         Ok(Self {
             current: RwLock::new(Generation::read(store.as_ref(), shard, prefix)?),
-            store,
+            store: Arc::new(WriteBack::new(store)),
             shard,
             split: Mutex::default(),
             replaced: Mutex::default(),
@@ -172,9 +178,26 @@ impl StateGenerations {
         self.while_open(|store| store.write(batch))
     }
 
-    /// Rejects all later writes.
+    /// Whether some applied changes are only in memory.
+    pub(crate) fn has_cached_writes(&self) -> bool {
+        self.store.bytes() > 0
+    }
+
+    /// Writes the changes that are only in memory.
+    pub(super) fn flush(&self) -> Result<(), Error> {
+        if self.store.bytes() > INLINE_FLUSH_BYTES_MAX {
+            block_in_place(|| self.store.flush())
+        } else {
+            self.store.flush()
+        }
+    }
+
+    /// Rejects all later writes, and writes those that are only in memory.
     pub(crate) fn close(&self) {
         *self.open.lock() = false;
+        if let Err(error) = self.store.flush() {
+            tracing::warn!(shard = %self.shard, %error, "failed to write the state; it will be rebuilt from the log");
+        }
         self.take_check_snapshot();
     }
 
@@ -328,11 +351,11 @@ pub(crate) fn read_progress(
     Ok(read_row(store, &Key::RaftState(prefix))?.unwrap_or_default())
 }
 
-/// Returns the write that stores a state's progress.
-pub(super) fn progress_row(prefix: StatePrefix, progress: &Progress) -> Op {
+/// Returns the key and value that store a state's progress.
+pub(super) fn progress_row(prefix: StatePrefix, progress: &Progress) -> (Bytes, Bytes) {
     let key = Key::RaftState(prefix).encode();
     let value = value::encode_raw(&key, &codec::encode(progress));
-    Op::Put(Column::State, key, value)
+    (key, value)
 }
 
 /// Deletes the state of a replica that was never created.

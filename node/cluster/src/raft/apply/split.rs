@@ -14,7 +14,7 @@ use roost_base::ids::{NodeId, ReplicaId, ShardId};
 use roost_proto::storage::{LocalReplica, ReplicaState};
 use roost_state::shard::SplitCopy;
 use roost_state::storage::keys::{self, Key, StatePrefix};
-use roost_state::storage::{Batch, Column, Error, Op, Store, value};
+use roost_state::storage::{Batch, Column, Error, Op, Store, WriteSet, value};
 use tokio::time::Instant;
 
 use super::super::log;
@@ -177,12 +177,14 @@ impl StateGenerations {
     }
 
     /// Writes the changes of applied entries, and mirrors them to the copy for a split.
-    pub(crate) fn write_applied(&self, ops: Vec<Op>) -> Result<(), Error> {
+    pub(crate) fn write_applied(&self, writes: WriteSet) -> Result<(), Error> {
         let mut pending = self.split.lock();
         self.while_open(|store| {
-            if let Some(split) = &mut *pending {
-                split.copy.mirror(store, &ops)?;
-            }
+            let Some(split) = &mut *pending else {
+                return self.store.write_later(writes);
+            };
+            let ops = writes.into_ops();
+            split.copy.mirror(store, &ops)?;
             store.write(Batch(ops))
         })
     }
@@ -216,7 +218,8 @@ impl StateGenerations {
             copy.mirror(store, ops)?;
             copy.finish(store)
         })?;
-        let mut batch = Batch(vec![progress_row(prefix, progress)]);
+        let (key, value) = progress_row(prefix, progress);
+        let mut batch = Batch(vec![Op::Put(Column::State, key, value)]);
         let child_row = child_prefix.map(|prefix| child.create(prefix, &mut batch));
         self.while_open(|store| {
             // A replica that a recovery is creating gets its row only when it is complete.
@@ -302,7 +305,8 @@ pub(crate) fn put_initial_state(
         applied: Some(last_log_id),
         membership: StoredMembership::new(Some(last_log_id), membership),
     };
-    batch.0.push(progress_row(prefix, &progress));
+    let (key, value) = progress_row(prefix, &progress);
+    batch.put(Column::State, key, value);
     log::put_empty_log(batch, prefix.replica, last_log_id);
 }
 

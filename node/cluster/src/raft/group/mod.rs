@@ -45,7 +45,7 @@ use super::adapter::{self, LinkFactory, StateMachine};
 use super::apply::{Applier, EffectSink, SplitStep, StateGenerations, View};
 use super::election::{CampaignLimit, Candidate, Voter};
 use super::error::{ProposeError, ReadError, failure};
-use super::log::{LogCacheLimit, LogStore, PurgeTracker};
+use super::log::{CacheLimit, LogStore, PurgeTracker};
 use super::replication::{Follower, LastContact, Local, Remotes};
 use super::snapshot::{Export, ReceiveProgress, SnapshotLimits, SnapshotReceiver, SplitHold};
 use super::timing::Timing;
@@ -71,8 +71,8 @@ pub struct GroupConfig {
     pub peers: Arc<dyn Peers>,
     /// Timeouts, which must be the same across the cluster.
     pub timing: Timing,
-    /// Limit on the recent log entries cached in memory.
-    pub log_cache_limit: LogCacheLimit,
+    /// Limit on the recent log entries, and on the recent changes, that are cached in memory.
+    pub cache_limit: CacheLimit,
     /// The node's rate limit for snapshots.
     pub snapshot_limits: Arc<SnapshotLimits>,
     /// Delays snapshots and log purges after a split.
@@ -138,7 +138,7 @@ impl RaftGroup {
             replica,
             config.store,
             config.syncer,
-            config.log_cache_limit,
+            config.cache_limit.clone(),
             generations.progress()?.applied,
         )
         .await?;
@@ -146,7 +146,13 @@ impl RaftGroup {
             log.initialize(members).await?;
         }
         let has_effects_on_all_replicas = config.machine.has_effects_on_all_replicas();
-        let applier = Applier::open(replica, generations.clone(), config.machine, config.effects)?;
+        let applier = Applier::open(
+            replica,
+            generations.clone(),
+            config.machine,
+            config.effects,
+            config.cache_limit,
+        )?;
         let has_deferred = applier.deferred_flag();
         let machine = StateMachine::new(applier, generations.clone(), log.clone());
         let contact = LastContact::new(replica);

@@ -28,9 +28,9 @@ impl RaftGroup {
         Ok(())
     }
 
-    /// Brings [`RaftGroup::view`] up to [`RaftGroup::last_applied`].
+    /// Brings [`RaftGroup::view`] and the store up to [`RaftGroup::last_applied`].
     pub async fn apply_deferred(&self) {
-        if self.has_deferred.load(Ordering::Relaxed) {
+        if self.has_deferred.load(Ordering::Relaxed) || self.generations.has_cached_writes() {
             // Requesting a snapshot from openraft applies all deferred entries as a side effect. An
             // error stops the group and shows up in its state.
             let _ = self.raft.get_snapshot().await;

@@ -11,15 +11,20 @@ use bytes::Bytes;
 use super::super::types::codec::entry_bytes;
 use super::super::types::{BatchBytes, Entry, Payload};
 
-/// The maximum size of each replica's cache, in bytes. Clones share the value.
+/// The maximum size of each replica's log cache, and of its write-back cache, in bytes. Clones
+/// share the value.
 #[derive(Clone, Debug, Default)]
-pub struct LogCacheLimit(Arc<AtomicUsize>);
+pub struct CacheLimit(Arc<AtomicUsize>);
 
-impl LogCacheLimit {
+impl CacheLimit {
     /// Creates a limit.
     #[must_use]
     pub fn new(bytes: usize) -> Self {
         Self(Arc::new(AtomicUsize::new(bytes)))
+    }
+
+    pub(in crate::raft) fn bytes(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
     }
 
     /// Changes the limit. A cache shrinks to a lower limit when its next entry is added.
@@ -32,14 +37,14 @@ impl LogCacheLimit {
 pub(super) struct Cache {
     entries: VecDeque<Entry>,
     bytes: usize,
-    limit: LogCacheLimit,
+    limit: CacheLimit,
     /// Total size of all caches on the node.
     gauge: ::metrics::Gauge,
 }
 
 impl Cache {
     /// Creates a cache. Entries that exceed the limit are not cached.
-    pub(super) fn new(limit: LogCacheLimit) -> Self {
+    pub(super) fn new(limit: CacheLimit) -> Self {
         Self {
             entries: VecDeque::new(),
             bytes: 0,
@@ -59,7 +64,7 @@ impl Cache {
         self.bytes += bytes;
         self.gauge.increment(bytes as f64);
         self.entries.push_back(entry);
-        while self.bytes > self.limit.0.load(Ordering::Relaxed) {
+        while self.bytes > self.limit.bytes() {
             self.pop_front();
         }
     }
@@ -154,7 +159,7 @@ mod tests {
 
     #[test]
     fn keeps_newest_entries_within_byte_limit() {
-        let mut cache = Cache::new(LogCacheLimit::new(BYTES_MAX));
+        let mut cache = Cache::new(CacheLimit::new(BYTES_MAX));
         (5..15).for_each(|index| cache.push(entry(index, BYTES_MAX / 4)));
         assert!(cache.bytes <= BYTES_MAX);
         assert_eq!(indexes(cache.read(5..15, usize::MAX)), None);
@@ -168,7 +173,7 @@ mod tests {
 
     #[test]
     fn reflects_purge_and_truncation() {
-        let mut cache = Cache::new(LogCacheLimit::new(BYTES_MAX));
+        let mut cache = Cache::new(CacheLimit::new(BYTES_MAX));
         (0..10).for_each(|index| cache.push(entry(index, 100)));
         cache.purge(3);
         cache.truncate(8);

@@ -28,7 +28,7 @@ use roost_state::storage::keys::{Key, log_entries};
 use roost_state::storage::{Batch, Column, Error, Store, value};
 
 use self::cache::Cache;
-pub use self::cache::LogCacheLimit;
+pub use self::cache::CacheLimit;
 use self::recovery::recover;
 use self::retention::Extent;
 pub use self::retention::LogRetention;
@@ -83,7 +83,7 @@ impl LogStore {
         replica: ReplicaId,
         store: Arc<dyn Store>,
         syncer: Arc<Syncer>,
-        cache_limit: LogCacheLimit,
+        cache_limit: CacheLimit,
         applied: Option<LogId>,
     ) -> Result<Self, Error> {
         let log = recover(replica, store.as_ref(), Cache::new(cache_limit), applied)?;

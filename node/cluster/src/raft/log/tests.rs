@@ -27,7 +27,7 @@ async fn open(disk: &MemoryStore) -> Result<LogStore, Error> {
 async fn open_with_applied(disk: &MemoryStore, applied: Option<LogId>) -> Result<LogStore, Error> {
     let store: Arc<dyn Store> = Arc::new(disk.clone());
     let syncer = Arc::new(Syncer::inline(store.clone(), |error| panic!("{error}")));
-    LogStore::open(REPLICA, store, syncer, LogCacheLimit::new(1 << 20), applied).await
+    LogStore::open(REPLICA, store, syncer, CacheLimit::new(1 << 20), applied).await
 }
 
 /// Creates a log with entries 0 to 9.

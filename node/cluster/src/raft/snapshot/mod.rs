@@ -17,6 +17,6 @@ pub(super) use self::incoming::SnapshotReceiver;
 pub(super) use self::outgoing::{SendError, SnapshotSender};
 pub use self::split_hold::SplitHold;
 pub use self::throttle::{SNAPSHOTS_MAX, SnapshotLimits};
-pub(super) use self::transfer::{
-    Chunk, ChunkResponse, ChunkWriter, Total, copy, corrupt_snapshot, current, meta,
-};
+pub(super) use self::transfer::{Chunk, ChunkWriter, copy, corrupt_snapshot, current, meta};
+#[cfg(any(test, feature = "test-util"))]
+pub(super) use self::transfer::{ChunkResponse, Total};

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::super::{
-    CampaignLimit, GroupConfig, Heartbeater, LogCacheLimit, LogRetention, RaftGroup, Role,
+    CacheLimit, CampaignLimit, GroupConfig, Heartbeater, LogRetention, RaftGroup, Role,
     SnapshotLimits, Survivor, Timing, recover,
 };
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink};
@@ -349,7 +349,7 @@ impl Cluster {
                 snapshot_lifetime: self.snapshots.ttl,
                 ..Timing::LOCAL
             },
-            log_cache_limit: LogCacheLimit::new(1 << 20),
+            cache_limit: CacheLimit::new(1 << 20),
             snapshot_limits: Arc::new(SnapshotLimits::new(self.snapshots.bytes_per_second, 2)),
             initial_members: Some(self.initial_members.clone())
                 .filter(|members| members.contains_key(&replica)),

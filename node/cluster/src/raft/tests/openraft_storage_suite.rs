@@ -24,13 +24,20 @@ async fn open(store: Arc<dyn Store>, syncer: Arc<Syncer>) -> (LogStore, StateMac
         REPLICA,
         store,
         syncer,
-        crate::raft::LogCacheLimit::new(1 << 20),
+        crate::raft::CacheLimit::new(1 << 20),
         None,
     )
     .await
     .unwrap();
     let effects = Arc::new(|_| ());
-    let applier = Applier::open(REPLICA, generations.clone(), Arc::new(Counter), effects).unwrap();
+    let applier = Applier::open(
+        REPLICA,
+        generations.clone(),
+        Arc::new(Counter),
+        effects,
+        crate::raft::CacheLimit::new(1 << 20),
+    )
+    .unwrap();
     let machine = StateMachine::new(applier, generations, log.clone());
     (log, machine)
 }

@@ -64,13 +64,13 @@ const DIRECT: Load = Load {
 #[test]
 #[ignore = "needs an optimized build; run with `cargo xtask test simulation`"]
 fn direct_messages() {
-    check(DIRECT, [2.98, 1.56, 14.51, 29.81, 4615.0]);
+    check(DIRECT, [2.97, 1.56, 14.55, 14.37, 3135.0]);
     check(
         Load {
             shards: 4,
             ..DIRECT
         },
-        [2.83, 1.02, 11.9, 25.87, 4178.0],
+        [2.72, 1.02, 11.84, 10.87, 2770.0],
     );
 }
 
@@ -83,10 +83,10 @@ fn two_devices_with_read_marks() {
         has_read_marks: true,
         ..DIRECT
     };
-    check(load, [7.02, 3.1, 33.14, 65.38, 10699.0]);
+    check(load, [6.96, 2.54, 30.95, 28.02, 6545.0]);
     check(
         Load { shards: 4, ..load },
-        [6.89, 2.02, 27.99, 56.59, 9793.0],
+        [6.76, 1.22, 24.71, 19.13, 5692.0],
     );
 }
 
@@ -99,11 +99,8 @@ fn group_of_200() {
         is_group: true,
         ..DIRECT
     };
-    check(load, [1.15, 0.196, 4.28, 12.62, 1704.0]);
-    check(
-        Load { shards: 4, ..load },
-        [1.06, 0.084, 3.55, 10.25, 1367.0],
-    );
+    check(load, [1.14, 0.2, 4.39, 4.8, 843.0]);
+    check(Load { shards: 4, ..load }, [0.99, 0.081, 3.56, 2.56, 517.0]);
 }
 
 /// Compares the counts per delivery with `expected`, in the order of [`COUNT_NAMES`].

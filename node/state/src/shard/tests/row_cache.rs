@@ -72,7 +72,7 @@ fn row_cache_does_not_affect_state() {
             cached.machine.apply(&mut txn, &batch).unwrap();
         }
         let (ops, next_cache) = txn.finish();
-        cached.store.write(WriteBatch(ops)).unwrap();
+        cached.store.write(WriteBatch(ops.into_ops())).unwrap();
         peak_bytes = peak_bytes.max(next_cache.bytes());
         cache = next_cache;
     }

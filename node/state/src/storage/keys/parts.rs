@@ -87,7 +87,7 @@ impl<const N: usize> KeyParts for [u8; N] {
     type Owned = Self;
 
     fn put(self, key: &mut KeyBytes) {
-        key.extend(self);
+        key.extend_from_slice_copy(&self);
     }
 
     fn take(rest: &mut &[u8]) -> Option<Self> {
@@ -104,7 +104,7 @@ impl KeyParts for &str {
 
     fn put(self, key: &mut KeyBytes) {
         debug_assert!(!self.contains('\0'), "identifiers must not contain NUL");
-        key.extend(self.as_bytes());
+        key.extend_from_slice_copy(self.as_bytes());
         key.push(0);
     }
 
