@@ -17,11 +17,12 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
 use raw_clients::{GrpcConnection, Session};
 use roost_client::{Accounts, Credentials};
 use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest};
 use roost_proto::v1::server_frame::Frame;
-use roost_proto::v1::{self, Attach, Hello, client_frame};
+use roost_proto::v1::{self, Attach, GroupNotice, Hello, client_frame};
 use roost_test_harness::fake_sms_inbox::SmsInbox;
 use roost_test_harness::test_cluster::{Setup, TestCluster};
 use roost_test_harness::xmpp_client::{Account, XmppClient, attribute};
@@ -127,9 +128,9 @@ async fn query(client: &mut XmppClient, id: &str, iq: &str) -> Result<String> {
 struct Barrier {
     grpc: GrpcConnection,
     owner: Credentials,
+    guest: String,
     session: Session,
     group: String,
-    rename_count: usize,
 }
 
 impl Barrier {
@@ -137,6 +138,8 @@ impl Barrier {
         // The canary prefix exempts the account from the message rate limits.
         let name = format!("canary-{:x}", rand::random::<u32>());
         let owner = cluster.add_device(&name, "phone").await?;
+        let guest = format!("{name}-guest");
+        cluster.add_device(&guest, "phone").await?;
         let grpc = GrpcConnection::connect(cluster).await?;
         let session = grpc.open_session(hello(&owner, true)).await?;
         let create = CreateGroupRequest {
@@ -148,31 +151,52 @@ impl Barrier {
         Ok(Self {
             grpc,
             owner,
+            guest,
             session,
             group: create.group,
-            rename_count: 0,
         })
     }
 
-    /// Waits until the outbox has processed all earlier rows, by renaming a group and waiting for
-    /// the notice, which queues behind those rows. Repeats this three times, because adding a
-    /// member takes three trips through the outbox: the invitation, its response, and the notice to
-    /// the other members.
+    /// Waits until the outboxes have processed all earlier rows, and the rows that those cause.
+    ///
+    /// Adding a member takes the longest path: the invitation, its response, and the notice to the
+    /// other members. Responses have an outbox of their own, so the barrier adds a member too, and
+    /// queues behind earlier rows at every step.
     async fn wait(&mut self) -> Result<()> {
-        for _ in 0..3 {
-            self.rename_count += 1;
-            let name = format!("barrier {};", self.rename_count);
-            let rename = ChangeGroupRequest {
-                group: self.group.clone(),
-                name: name.clone(),
-                ..ChangeGroupRequest::default()
+        let group = self.group.clone();
+        let add = ChangeGroupRequest {
+            group: group.clone(),
+            add: vec![self.guest.clone()],
+            ..ChangeGroupRequest::default()
+        };
+        self.grpc.call_ok(&self.owner, "ChangeGroup", &add).await?;
+        self.wait_for_notice(|notice| notice.added.contains(&add.add[0]))
+            .await?;
+        let remove = ChangeGroupRequest {
+            group,
+            remove: add.add,
+            ..ChangeGroupRequest::default()
+        };
+        self.grpc
+            .call_ok(&self.owner, "ChangeGroup", &remove)
+            .await?;
+        self.wait_for_notice(|notice| !notice.removed.is_empty())
+            .await
+    }
+
+    async fn wait_for_notice(&mut self, is_expected: impl Fn(GroupNotice) -> bool) -> Result<()> {
+        loop {
+            let Frame::Entries(entries) = self.session.expect_frame().await? else {
+                continue;
             };
-            self.grpc
-                .call_ok(&self.owner, "ChangeGroup", &rename)
-                .await?;
-            let has_name = |frame: &Frame| format!("{frame:?}").contains(&name);
-            while !has_name(&self.session.expect_frame().await?) {}
+            for envelope in entries.entries.into_iter().filter_map(|it| it.envelope) {
+                let notice = v1::Notice::decode(envelope.body)?.notice;
+                if let Some(v1::notice::Notice::GroupChanged(change)) = notice
+                    && is_expected(change)
+                {
+                    return Ok(());
+                }
+            }
         }
-        Ok(())
     }
 }
