@@ -46,6 +46,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use scenario_options::{Scenario, ScenarioOptions};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
+use workload::{Mix, Population};
 
 #[derive(Parser)]
 #[command(name = "bench", about = "Benchmark Roost under load")]
@@ -63,23 +64,21 @@ enum Command {
     Worker,
 }
 
-#[derive(clap::Args)]
+#[derive(Parser)]
 struct RunArgs {
     /// Scenarios to run. Defaults to all except soak.
     #[arg(long = "scenario", value_delimiter = ',', ignore_case = true)]
     scenarios: Vec<Scenario>,
     /// Compare the cost with that of another `roost` binary, by running both at the same time.
-    /// `--runs` is the number of pairs. Supports realistic (the default), offline-accept and
-    /// online-delivery. If there is a `bench` next to the binary, it generates that side's load.
+    /// `--runs` is the number of pairs. Supports realistic (the default) and offline-accept. If
+    /// there is a `bench` next to the binary, it generates that side's load. With `ejabberd`
+    /// instead of a path, compare with ejabberd on direct messages.
     #[arg(long, value_name = "BINARY", conflicts_with_all = ["json", "baselines", "flame"])]
     against: Option<PathBuf>,
     /// Merge the results into this file.
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Also render all results in the JSON file as an HTML page with charts.
-    #[arg(long, requires = "json")]
-    html: Option<PathBuf>,
-    /// Also measure the baseline systems, interleaved with Roost. xtask installs them with apt.
+    /// Also measure ejabberd and RabbitMQ, interleaved with Roost. xtask installs them with apt.
     #[arg(long)]
     baselines: bool,
     /// Measure only these systems, named as in the results (`roost` for Roost).
@@ -120,7 +119,7 @@ fn raise_open_file_limit() {
         current: maximum,
         maximum,
     };
-    // If the limit stays too low, the error surfaces when a connection is opened.
+    // If the limit stays too low, a later check or connection fails.
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
@@ -147,6 +146,13 @@ async fn run_until_signal(run: impl Future<Output = Result<()>>) -> Result<()> {
 async fn run(args: &RunArgs) -> Result<()> {
     if !args.table.is_empty() {
         return tables::write(&args.table);
+    }
+    let has_realistic = args.scenarios.is_empty() || args.scenarios.contains(&Scenario::Realistic);
+    let realistic_systems = systems(Scenario::Realistic, args);
+    if has_realistic && realistic_systems.iter().any(|(_, it)| it.is_some()) {
+        // These systems have one connection per device.
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        Population::new(&args.options, Mix::Direct).check_open_file_limit(limit)?;
     }
     if let Some(other) = &args.against {
         return compare(other, args).await;
@@ -188,6 +194,16 @@ async fn compare(other: &Path, args: &RunArgs) -> Result<()> {
 
 /// Returns the selected systems that support a scenario. `None` stands for Roost.
 fn systems(scenario: Scenario, args: &RunArgs) -> Vec<(&'static str, Option<Baseline>)> {
+    if args.against.as_deref() == Some(Path::new(paired::EJABBERD)) {
+        let system = match paired::side().as_deref() {
+            Some(paired::OTHER_SIDE) => Baseline::Ejabberd,
+            _ => Baseline::RoostDirect,
+        };
+        let systems = system
+            .supports(scenario)
+            .then_some((system.name(), Some(system)));
+        return systems.into_iter().collect();
+    }
     let roost = if args.options.tls { ROOST_TLS } else { ROOST };
     let baselines = Baseline::ALL.into_iter().filter(|it| it.supports(scenario));
     let mut systems = vec![(roost, None)];
@@ -227,9 +243,7 @@ async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
                 report::print(&measured);
             }
             if let Some(file) = &args.json {
-                let all_results = measurements::merge(file, &measured)?;
-                let page = args.html.as_deref();
-                page.map_or(Ok(()), |page| report::write(page, &all_results))?;
+                measurements::merge(file, &measured)?;
             }
             verdict?;
         }

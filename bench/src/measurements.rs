@@ -105,28 +105,26 @@ pub(crate) fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// Returns the measurement of a metric, if any.
+/// Returns the measurement of a metric.
+///
+/// # Errors
+/// Fails if it has not been measured.
 pub(crate) fn find<'a>(
     measurements: &'a [Measurement],
     scenario: &str,
     system: &str,
     metric: &str,
-) -> Option<&'a Measurement> {
-    measurements.iter().find(|measurement| {
-        (
-            measurement.scenario.as_str(),
-            measurement.system.as_str(),
-            measurement.metric.as_str(),
-        ) == (scenario, system, metric)
-    })
+) -> Result<&'a Measurement> {
+    let mut all = measurements.iter();
+    all.find(|it| it.scenario == scenario && it.system == system && it.metric == metric)
+        .with_context(|| format!("{scenario} has no measurement of `{metric}` for {system}"))
 }
 
 /// Merges measurements into the file, replacing older ones for the same scenario and system.
-/// Returns all measurements in the file.
 ///
 /// # Errors
 /// Fails if the file is malformed or cannot be written.
-pub(crate) fn merge(file: &Path, new: &[Measurement]) -> Result<Vec<Measurement>> {
+pub(crate) fn merge(file: &Path, new: &[Measurement]) -> Result<()> {
     let path = file.display();
     let mut merged: Vec<Measurement> = match fs::read(file) {
         Ok(bytes) => serde_json::from_slice(&bytes)
@@ -141,8 +139,7 @@ pub(crate) fn merge(file: &Path, new: &[Measurement]) -> Result<Vec<Measurement>
     merged.extend_from_slice(new);
     merged.sort_by(|a, b| (&a.scenario, &a.system).cmp(&(&b.scenario, &b.system)));
     let text = serde_json::to_string_pretty(&merged)? + "\n";
-    fs::write(file, text).with_context(|| format!("failed to write {path}"))?;
-    Ok(merged)
+    fs::write(file, text).with_context(|| format!("failed to write {path}"))
 }
 
 #[cfg(test)]
@@ -167,16 +164,16 @@ mod tests {
     fn merge_replaces_only_the_same_scenario() -> Result<()> {
         let file = std::env::temp_dir().join(format!("roost-bench-{}.json", std::process::id()));
         let measure = |scenario: &str, value| summarize(scenario, ROOST, &[run(value)]);
-        merge(&file, &measure("online-delivery", 1.0))?;
+        merge(&file, &measure("realistic", 1.0))?;
         merge(&file, &measure("offline-accept", 1.0))?;
-        merge(&file, &measure("online-delivery", 2.0))?;
+        merge(&file, &measure("realistic", 2.0))?;
         let all: Vec<Measurement> = serde_json::from_slice(&fs::read(&file)?)?;
         fs::remove_file(&file)?;
         let values: Vec<_> = all
             .iter()
             .map(|measurement| (measurement.scenario.as_str(), measurement.value))
             .collect();
-        assert_eq!(values, [("offline-accept", 1.0), ("online-delivery", 2.0)]);
+        assert_eq!(values, [("offline-accept", 1.0), ("realistic", 2.0)]);
         Ok(())
     }
 }

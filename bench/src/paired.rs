@@ -2,7 +2,7 @@
 //!
 //! Consecutive runs of one build differ by 10% or more, because the machine's speed varies. Two
 //! clusters that run together see the same machine, so the ratio of their costs is accurate to
-//! about 2%. Latency cannot be measured this way, because it needs an idle machine.
+//! a few percent. Latency cannot be measured this way, because it needs an idle machine.
 //!
 //! Each *side* is a `bench` process with its own cluster. It writes a [`Report`] per line to
 //! standard output, and reads a line from standard input to pass a [`barrier`].
@@ -22,6 +22,10 @@ use crate::roost::{self, BINARY_ENV};
 
 /// Environment variable with the name of a side. It is unset in any other process.
 const SIDE_ENV: &str = "ROOST_BENCH_SIDE";
+/// The name of the side that this build is compared with.
+pub(crate) const OTHER_SIDE: &str = "other";
+/// The value of `--against` that selects ejabberd instead of a build.
+pub(crate) const EJABBERD: &str = "ejabberd";
 
 #[derive(Serialize, Deserialize)]
 enum Report {
@@ -67,7 +71,8 @@ fn send(report: &Report) -> Result<()> {
 /// Fails if a side fails, or if the scenario has no barrier.
 #[allow(clippy::print_stdout, reason = "results go to standard output")]
 pub(crate) async fn compare(other: &Path, pairs: usize) -> Result<()> {
-    ensure!(other.is_file(), "{} is not a file", other.display());
+    let exists = other == EJABBERD || other.is_file();
+    ensure!(exists, "{} is not a file", other.display());
     let generator = std::env::current_exe()?;
     // The clients' behavior affects the cost, so a build uses its own generator if it has one.
     let other_generator = Some(other.with_file_name("bench")).filter(|path| path.is_file());
@@ -77,7 +82,7 @@ pub(crate) async fn compare(other: &Path, pairs: usize) -> Result<()> {
         progress::log("paired", &format!("pair {} of {pairs}", pair + 1));
         let mut sides = [
             Side::start("this", &generator, roost::binary()?)?,
-            Side::start("other", other_generator, other.into())?,
+            Side::start(OTHER_SIDE, other_generator, other.into())?,
         ];
         results.push(run_pair(&mut sides, pair % 2).await?);
     }

@@ -21,10 +21,9 @@ pub(crate) const BINARY_ENV: &str = "ROOST_BIN";
 const SYNCS_METRIC: &str = "roost_storage_sync_latency_seconds_count";
 /// Time that a node gets to stop gracefully before it is killed.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// Timeout for the nodes to become ready. It is long because cold-restart measures startup with a
-/// large data set.
+/// Timeout for the nodes to become ready, even with a thousand shards.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
-/// Initial number of nodes in a cluster.
+/// Default number of nodes in a cluster.
 pub(crate) const NODES: u16 = 3;
 /// Settings that disable rate limits, for loads sent by only a few users.
 pub(crate) const NO_RATE_LIMITS: &str =
@@ -58,21 +57,7 @@ impl Roost {
         shards: u32,
         toml: &str,
     ) -> Result<Self> {
-        Self::start_initial_nodes(options, shards, NODES, |config| config.toml(toml)).await
-    }
-
-    /// Like [`Roost::start`], but also prepares spare nodes, up to `nodes` in total, without
-    /// starting them.
-    ///
-    /// # Errors
-    /// Same as [`Roost::start`].
-    pub(crate) async fn start_with_spare_nodes(
-        options: &ScenarioOptions,
-        shards: u32,
-        nodes: u16,
-    ) -> Result<Self> {
-        Self::start_initial_nodes(options, shards, nodes, |config| config.toml(NO_RATE_LIMITS))
-            .await
+        Self::start_nodes(options, shards, NODES, |config| config.toml(toml)).await
     }
 
     /// Like [`Roost::start_with`], but the cluster has only one node.
@@ -80,7 +65,7 @@ impl Roost {
     /// # Errors
     /// Same as [`Roost::start`].
     pub(crate) async fn start_single_node(options: &ScenarioOptions, toml: &str) -> Result<Self> {
-        Self::start_initial_nodes(options, options.shards, 1, |config| config.toml(toml)).await
+        Self::start_nodes(options, options.shards, 1, |config| config.toml(toml)).await
     }
 
     /// Like [`Roost::start_with`], but `configure` can change any part of the configuration.
@@ -91,10 +76,14 @@ impl Roost {
         options: &ScenarioOptions,
         configure: impl FnOnce(Config) -> Config,
     ) -> Result<Self> {
-        Self::start_initial_nodes(options, options.shards, NODES, configure).await
+        Self::start_nodes(options, options.shards, NODES, configure).await
     }
 
-    async fn start_initial_nodes(
+    /// Like [`Roost::start_configured`], with this number of shards and nodes.
+    ///
+    /// # Errors
+    /// Same as [`Roost::start`].
+    pub(crate) async fn start_nodes(
         options: &ScenarioOptions,
         shards: u32,
         nodes: u16,
@@ -104,10 +93,8 @@ impl Roost {
         if directory.exists() {
             fs::remove_dir_all(&directory)?;
         }
-        let initial_nodes = nodes.min(NODES);
         let mut config = configure(Config::new(binary()?, &directory))
             .nodes(nodes)
-            .bootstrap_nodes(initial_nodes)
             .shards(shards)
             .ready_timeout(READY_TIMEOUT)
             .base_port(free_base_port(nodes)?);
@@ -119,12 +106,8 @@ impl Roost {
             certificate = Some(generated.certificate);
         }
         let mut cluster = Cluster::prepare(config)?;
-        for node_number in 1..=initial_nodes {
-            cluster.node_mut(node_number).start()?;
-        }
-        for node_number in 1..=initial_nodes {
-            cluster.node_mut(node_number).wait_ready().await?;
-        }
+        cluster.start_all()?;
+        cluster.wait_ready().await?;
         Ok(Self {
             cluster,
             directory,

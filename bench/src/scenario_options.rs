@@ -10,16 +10,14 @@ use crate::flame_graph::{FlameGraph, ProfileKind};
 pub(crate) enum Scenario {
     /// Many users who write rarely, go offline, and use two devices, read marks and groups.
     Realistic,
+    /// The cost of realistic traffic on 3, 6 and 12 nodes, at equal load per node.
+    ClusterSize,
     /// 45 minutes of realistic traffic, in which resource usage must level off; needs failpoints.
     Soak,
     /// One purge on a node with a million accounts and 2 GiB of queued messages.
     Purge,
     /// Accepting messages for offline users.
     OfflineAccept,
-    /// Routing between nodes, with both sides online.
-    OnlineDelivery,
-    /// Delivery latency over WebSocket at several offered loads.
-    LatencyCurve,
     /// The cost of idle sessions.
     IdleSessions,
     /// One node with 5 million accounts and 500,000 sessions; needs 16 GiB of memory.
@@ -28,26 +26,14 @@ pub(crate) enum Scenario {
     ReconnectStorm,
     /// Deliveries during a node failure.
     Failover,
-    /// Cost per message as queues, users, shards and bodies grow.
-    Scaling,
-    /// A restart with a large data set.
-    ColdRestart,
     /// The cost of an idle cluster.
     IdleCluster,
-    /// Bootstrapping 4,096 shards, and adding a node to 1,024 shards.
-    ManyShards,
     /// Message latency during a flood by another user.
     Fairness,
-    /// Growing from three to six nodes with a large data set.
-    ScaleOut,
     /// Doubling the number of shards with 1 GiB of queued messages.
     ShardSplit,
-    /// Groups of 10, 100 and 1,000 members.
+    /// A group of 1,000 members, and its effect on other users.
     Groups,
-    /// Uploads, downloads, and their effect on messages.
-    Files,
-    /// Restoring the redundancy of 10,000 files after a volume is replaced.
-    FileRepair,
 }
 
 impl Scenario {
@@ -55,25 +41,18 @@ impl Scenario {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Realistic => "realistic",
+            Self::ClusterSize => "cluster-size",
             Self::Soak => "soak",
             Self::Purge => "purge",
             Self::OfflineAccept => "offline-accept",
-            Self::OnlineDelivery => "online-delivery",
-            Self::LatencyCurve => "latency-curve",
             Self::IdleSessions => "idle-sessions",
             Self::LargeNode => "large-node",
             Self::ReconnectStorm => "reconnect-storm",
             Self::Failover => "failover",
-            Self::Scaling => "scaling",
-            Self::ColdRestart => "cold-restart",
             Self::IdleCluster => "idle-cluster",
-            Self::ManyShards => "many-shards",
             Self::Fairness => "fairness",
-            Self::ScaleOut => "scale-out",
             Self::ShardSplit => "shard-split",
             Self::Groups => "groups",
-            Self::Files => "files",
-            Self::FileRepair => "file-repair",
         }
     }
 }
@@ -123,8 +102,8 @@ pub(crate) struct ScenarioOptions {
     /// Body size in bytes for offline-accept.
     #[arg(long, default_value_t = 256, conflicts_with = "baselines")]
     pub(crate) body_bytes: usize,
-    /// Write a flame graph (SVG) of the nodes for offline-accept or online-delivery. Profiling uses
-    /// CPU, so results are not saved.
+    /// Write a flame graph (SVG) of the nodes for realistic or offline-accept. Profiling uses CPU,
+    /// so results are not saved.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["json", "baselines"])]
     flame: Option<PathBuf>,
     /// The resource that the flame graph profiles.
@@ -135,10 +114,6 @@ pub(crate) struct ScenarioOptions {
         default_value = "cpu"
     )]
     flame_of: ProfileKind,
-    /// GiB of bodies per node at each restart in cold-restart, in ascending order. Defaults to 1
-    /// and 5. All nodes share one disk.
-    #[arg(long, value_delimiter = ',')]
-    recover_gib: Vec<u64>,
     /// Directory for cluster data and logs. Emptied before each run and after each successful run.
     #[arg(long, default_value = "target/bench-data")]
     pub(crate) data: PathBuf,
@@ -179,6 +154,12 @@ impl ScenarioOptions {
         }
     }
 
+    /// Returns these options with another number of active users.
+    pub(crate) fn with_users(self, users: u32) -> Self {
+        let users = Some(users);
+        Self { users, ..self }
+    }
+
     /// Returns the directory for Roost clusters.
     pub(crate) fn cluster_dir(&self) -> PathBuf {
         self.data.join("cluster")
@@ -187,13 +168,5 @@ impl ScenarioOptions {
     pub(crate) fn flame(&self) -> Option<FlameGraph> {
         let kind = self.flame_of;
         self.flame.clone().map(|svg| FlameGraph { svg, kind })
-    }
-
-    pub(crate) fn recover_gib(&self) -> &[u64] {
-        match self.recover_gib.as_slice() {
-            [] if self.quick => &[1],
-            [] => &[1, 5],
-            sizes => sizes,
-        }
     }
 }

@@ -88,18 +88,9 @@ pub(crate) fn credentials(user: u32) -> Credentials {
     }
 }
 
-/// Adds an account with one device for each user.
+/// Adds an account with one device for each user. Calls are spread across all nodes.
 pub(crate) async fn add(servers: &[String], token: &str, users: Users) -> Result<()> {
-    add_with(servers, token, users, |user| (name(user), key(user))).await
-}
-
-/// Like [`add`], but `account` supplies the names and keys. Calls are spread across all nodes.
-pub(crate) async fn add_with(
-    servers: &[String],
-    token: &str,
-    users: Users,
-    account: impl Fn(u32) -> (String, Bytes),
-) -> Result<()> {
+    let account = |user| (name(user), key(user));
     add_devices(servers, token, users, DEVICE, account).await
 }
 

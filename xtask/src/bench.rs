@@ -11,12 +11,9 @@ use crate::{system_packages, web};
 
 /// The baseline systems, and strace to count their sync calls. Each entry is a file path and the
 /// Debian package that provides it.
-const BASELINE_TOOLS: [(&str, &str); 6] = [
-    ("/usr/sbin/nats-server", "nats-server"),
-    ("/usr/sbin/nginx", "nginx"),
+const BASELINE_TOOLS: [(&str, &str); 3] = [
     ("/usr/sbin/ejabberdctl", "ejabberd"),
     ("/usr/sbin/rabbitmq-server", "rabbitmq-server"),
-    ("/usr/bin/prosody", "prosody"),
     ("/usr/bin/strace", "strace"),
 ];
 
@@ -43,13 +40,14 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     }
     let tools: &[_] = match options {
         options if options.contains(&"--baselines") => &BASELINE_TOOLS,
+        options if options.iter().any(|it| it.ends_with("ejabberd")) => &BASELINE_TOOLS,
         options if options.iter().any(|option| option.starts_with("--flame")) => &FLAME_GRAPH_TOOLS,
         _ => &[],
     };
     let missing_packages = tools.iter().filter(|(file, _)| !Path::new(file).exists());
     let missing_packages: Vec<&str> = missing_packages.map(|(_, package)| *package).collect();
     system_packages::install_without_services(&missing_packages)?;
-    if options.contains(&"--tls") || options.contains(&"--baselines") {
+    if options.contains(&"--tls") {
         // OpenSSL generates the certificate.
         system_packages::ensure_openssl()?;
     }

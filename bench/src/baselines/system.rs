@@ -20,8 +20,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Processes and data of a baseline. Dropping it kills the processes and removes the data.
 pub(super) struct System {
     pub(super) directory: PathBuf,
-    /// Server addresses as `host:port`. For TLS, each is followed by a space and the path of the
-    /// certificate to trust.
+    /// Server addresses as `host:port`, or URLs for Roost.
     pub(super) servers: Vec<String>,
     children: Vec<Child>,
     /// A Roost cluster, used instead of `children`.

@@ -1,14 +1,14 @@
-//! Senders to offline recipients. Each sender keeps a fixed number of messages in flight, that is,
-//! sent but not yet accepted by the server.
+//! A baseline's senders to offline recipients. Each sender keeps a fixed number of messages in
+//! flight, that is, sent but not yet accepted by the server.
 
 use std::rc::Rc;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::load::job::{Pace, Sends, StartFn, Tasks, pick_server};
-use crate::load::recipient_selection::RecipientSelector;
-use crate::load::recorder::Recorder;
+use super::job::{Pace, Sends, StartFn, Tasks, pick_server};
+use super::recipient_selection::RecipientSelector;
+use super::recorder::Recorder;
 use crate::wire::{BaselineClient, Protocol, ServerEvent};
 
 pub(super) async fn open(
@@ -22,8 +22,7 @@ pub(super) async fn open(
     };
     let mut clients = Vec::new();
     for user in sends.senders.iter() {
-        clients
-            .push(BaselineClient::open_sender(protocol, pick_server(servers, user), user).await?);
+        clients.push(BaselineClient::open(protocol, pick_server(servers, user), user).await?);
     }
     Ok(Box::new(move |tasks: &mut Tasks| {
         let count = clients.len() as u64;

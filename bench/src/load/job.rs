@@ -25,27 +25,27 @@ pub(crate) struct Job {
     pub(crate) load: Load,
 }
 
-/// The workload of a job.
+/// The workload of a job. Baselines support only `Sends`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum Load {
     /// Messages to offline users.
     Sends(Sends),
-    /// Like `Sends`, but all connections belong to the first sender. Roost only.
+    /// Like `Sends`, but all connections belong to the first sender.
     Flood(Sends),
     /// Messages from each sender to its own receiver, which is connected to another server.
     Pairs(Pairs),
     /// Users connect and then stay idle.
     Idle(Users),
-    /// Like `Idle`, but many sessions share each connection. Roost only.
+    /// Like `Idle`, but many sessions share each connection.
     IdleMultiplexed(Users),
     /// All users connect simultaneously, and each receives and acknowledges the given number of
     /// queued messages.
     Storm(Users, u64),
     /// Like `Pairs`, but sessions may break and every message is tracked. The number is the total
-    /// message count across all senders. Roost only.
+    /// message count across all senders.
     ReliablePairs(Pairs, u64),
-    /// Messages to groups whose members are all online. Roost only.
-    Groups(Groups),
+    /// Messages to a group whose members are all online.
+    Group(Group),
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -69,14 +69,9 @@ pub(crate) struct Pairs {
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Groups {
-    /// The members of all groups combined.
+pub(crate) struct Group {
+    /// The first member is the sender.
     pub(crate) members: Users,
-    /// Number of members per group, one of whom is the sender.
-    pub(crate) size: u32,
-    /// Whether to create actual groups. If false, the sender messages each of the other members
-    /// individually.
-    pub(crate) uses_groups: bool,
     pub(crate) body_bytes: usize,
     pub(crate) pace: Pace,
 }
@@ -153,7 +148,7 @@ impl Load {
             Self::IdleMultiplexed(_)
             | Self::ReliablePairs(..)
             | Self::Flood(_)
-            | Self::Groups(_) => vec![self],
+            | Self::Group(_) => vec![self],
         }
     }
 }

@@ -6,7 +6,7 @@
 //! subsequent line. It writes one [`Event`] per line. It is single-threaded, because it shares the
 //! CPUs with the servers under test.
 
-mod baselines;
+mod baseline_sends;
 mod bodies;
 mod client_library_pairs;
 mod fan_out_latency;
@@ -23,12 +23,13 @@ mod reconnect_storm;
 mod recorder;
 mod sender;
 pub(crate) mod session;
+mod tls;
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-pub(crate) use job::{Groups, Job, Load, Pace, Pairs, RecipientChoice, Sends};
+pub(crate) use job::{Group, Job, Load, Pace, Pairs, RecipientChoice, Sends};
 use job::{StartFn, Tasks};
 pub(crate) use recorder::Outcome;
 use recorder::Recorder;
@@ -119,7 +120,10 @@ async fn open(job: Job, recorder: Rc<Recorder>) -> Result<StartFn> {
         load,
     } = job;
     if let Some(protocol) = baseline_protocol {
-        return baselines::open(protocol, servers, load, recorder).await;
+        let Load::Sends(sends) = load else {
+            bail!("this load is only supported for Roost");
+        };
+        return baseline_sends::open(protocol, &servers, sends, recorder).await;
     }
     let endpoints = session::endpoints(&servers, certificate.as_deref())?;
     match load {
@@ -139,7 +143,7 @@ async fn open(job: Job, recorder: Rc<Recorder>) -> Result<StartFn> {
         Load::ReliablePairs(pairs, messages) => {
             client_library_pairs::open(&servers, certificate, pairs, messages, recorder).await
         }
-        Load::Groups(groups) => groups::open(&servers, certificate, groups, recorder).await,
+        Load::Group(group) => groups::open(&servers, certificate, group, recorder).await,
     }
 }
 

@@ -22,8 +22,8 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Uri};
 
+use super::tls::connector;
 use crate::users;
-use crate::wire::connection::connector;
 
 /// Maximum frame size. A frame may hold a full window of bodies.
 const FRAME_BYTES_MAX: usize = 64 << 20;

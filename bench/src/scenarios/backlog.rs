@@ -1,16 +1,13 @@
-//! The cold-restart scenario: all nodes are killed (SIGKILL) with a large data set and then
-//! restarted.
+//! A large backlog of messages for offline users.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 
 use crate::generator_fleet::Fleet;
 use crate::load::{Load, Pace, RecipientChoice, Sends};
-use crate::measurements::Run;
 use crate::progress;
 use crate::roost::Roost;
-use crate::scenario_options::ScenarioOptions;
 use crate::users::{FIRST_SENDER, Users};
 
 pub(super) const SENDERS: Users = Users::new(FIRST_SENDER, 10);
@@ -21,40 +18,6 @@ const BODY_BYTES: usize = 64 << 10;
 const WINDOW: usize = 8;
 pub(super) const GIB: u64 = 1 << 30;
 pub(super) const FILL_TIMEOUT: Duration = Duration::from_secs(1_800);
-
-pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
-    let mut roost = Roost::start(options, options.shards).await?;
-    roost.add_users(SENDERS).await?;
-    roost.add_users(RECIPIENTS).await?;
-    let mut run = Run::default();
-    let mut filled_bytes = 0;
-    for size in options.recover_gib() {
-        fill_queues(&roost, (size * GIB).saturating_sub(filled_bytes)).await?;
-        filled_bytes = size * GIB;
-        let stored_gib = roost.disk_bytes()? as f64 / roost.replication_factor() / GIB as f64;
-        roost.cluster.kill_all().await?;
-        let start = Instant::now();
-        roost.cluster.start_all()?;
-        roost.cluster.wait_ready().await?;
-        let elapsed = start.elapsed().as_secs_f64();
-        progress::log(
-            "cold-restart",
-            &format!("ready after {elapsed:.1} s with {size} GiB of bodies per node"),
-        );
-        run.add(
-            format!("ready with {size} GiB of bodies per node"),
-            "s",
-            elapsed,
-        );
-        run.add(
-            format!("disk usage per node with {size} GiB of bodies"),
-            "GiB",
-            stored_gib,
-        );
-    }
-    roost.stop().await?;
-    Ok(run)
-}
 
 /// Queues `bytes` of message bodies for offline users.
 pub(super) async fn fill_queues(roost: &Roost, bytes: u64) -> Result<()> {
@@ -70,7 +33,7 @@ pub(super) async fn fill_queues(roost: &Roost, bytes: u64) -> Result<()> {
         if time.as_secs().is_multiple_of(5) {
             let mib = (done * BODY_BYTES as u64) >> 20;
             progress::log(
-                "cold-restart",
+                "backlog",
                 &format!("{:3.0} s: {mib} MiB of bodies", time.as_secs_f64()),
             );
         }

@@ -34,15 +34,12 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
 }
 
 /// Returns the users that connect.
-pub(crate) fn users(options: &ScenarioOptions) -> Users {
+pub(super) fn users(options: &ScenarioOptions) -> Users {
     Users::new(0, if options.quick { 2_000 } else { 10_000 })
 }
 
 /// Measures the system's resource usage for idle sessions.
-///
-/// # Errors
-/// Fails if a server or generator fails.
-pub(crate) async fn measure(target: &Target, options: &ScenarioOptions) -> Result<Run> {
+async fn measure(target: &Target, options: &ScenarioOptions) -> Result<Run> {
     let users = users(options);
     let pids = &target.pids;
     let sessions = users.count;

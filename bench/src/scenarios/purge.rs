@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 
-use super::cold_restart::{FILL_TIMEOUT, SENDERS};
+use super::backlog::{FILL_TIMEOUT, SENDERS};
 use crate::generator_fleet::Fleet;
 use crate::load::{Load, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;

@@ -18,11 +18,13 @@ use crate::workload::{Counts, Mix, Population, Workload};
 use crate::{paired, progress};
 
 /// CPU use of the machine above which latency mostly measures waiting for a CPU.
-pub(crate) const MACHINE_CPU_PERCENT_MAX: f64 = 60.0;
+const MACHINE_CPU_PERCENT_MAX: f64 = 60.0;
 /// Messages in the saturated phase, per second of the paced phase.
 const SATURATED_MESSAGES_PER_SECOND: u64 = 1_000;
+/// Messages on their way to online users in the saturated phase.
+pub(super) const WINDOW: usize = 500;
 /// Time allowed for the work that follows the last delivery: receipts and the followers' batches.
-const DEFERRED_WORK_TIME: Duration = Duration::from_secs(4);
+pub(super) const DEFERRED_WORK_TIME: Duration = Duration::from_secs(4);
 /// Names in the results, and the metrics that count them on all nodes.
 const NODE_COUNTERS: [(&str, &str); 3] = [
     ("commands", "roost_replica_batch_commands_sum"),
@@ -62,10 +64,13 @@ pub(crate) async fn measure(
         paced(&mut workload, target, roost, seconds, options).await?,
     );
     log("saturated phase");
+    let flame = options.flame().map(|flame| flame.record(&target.pids));
+    let flame = flame.transpose()?;
     run.extend(
         "saturated: ",
         saturated(&mut workload, target, roost, seconds).await?,
     );
+    flame.map_or(Ok(()), |recording| recording.render("realistic"))?;
     run.add(
         "memory, all nodes",
         "MiB",
@@ -132,7 +137,7 @@ async fn saturated(
     paired::barrier().await?;
     let before = Reading::take(target, roost).await?;
     workload
-        .saturate(SATURATED_MESSAGES_PER_SECOND * seconds)
+        .saturate(SATURATED_MESSAGES_PER_SECOND * seconds, WINDOW)
         .await?;
     workload.settle().await?;
     let delivered = Reading::take(target, roost).await?;
@@ -151,6 +156,7 @@ struct Reading {
     servers: Usage,
     generator: Usage,
     machine: MachineCpu,
+    network_bytes: u64,
     /// The values of [`NODE_COUNTERS`]. Empty for a baseline.
     node_counters: Vec<f64>,
 }
@@ -169,6 +175,7 @@ impl Reading {
             servers: procfs::usage(&target.pids)?,
             generator: procfs::usage(&[std::process::id()])?,
             machine: MachineCpu::read()?,
+            network_bytes: procfs::loopback_bytes()?,
             node_counters,
         })
     }
@@ -225,6 +232,14 @@ impl Reading {
             "bytes per message",
             written as f64 / messages,
         );
+        // Both sides of a paired run use the same interface.
+        if paired::side().is_none() {
+            run.add(
+                "network traffic, clients and nodes",
+                "bytes per message",
+                (self.network_bytes - before.network_bytes) as f64 / messages,
+            );
+        }
         run.add("retries", "requests", counts.retries as f64);
     }
 }

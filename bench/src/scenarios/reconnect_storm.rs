@@ -37,10 +37,7 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
 }
 
 /// Measures the resources that the system needs to deliver all queued messages.
-///
-/// # Errors
-/// Fails if a server or generator fails, or a load times out.
-pub(crate) async fn measure(target: &Target, options: &ScenarioOptions) -> Result<Run> {
+async fn measure(target: &Target, options: &ScenarioOptions) -> Result<Run> {
     let users = idle_sessions::users(options);
     let pids = &target.pids;
     let fill = Load::Sends(Sends {

@@ -5,24 +5,31 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use roost_admin_client::Admin;
 
-use super::cold_restart::{self, GIB};
-use super::scale_out::{pair_load, pairs};
+use super::backlog::{self, GIB};
+use crate::load::{Load, Pace, Pairs};
 use crate::measurement_window::MeasurementWindow;
 use crate::measurements::Run;
 use crate::progress;
 use crate::roost::Roost;
 use crate::scenario_options::ScenarioOptions;
+use crate::users::{FIRST_SENDER, Users};
 
+/// The users whose messages flow during the splits.
+const PAIRS: Pairs = Pairs {
+    senders: Users::new(FIRST_SENDER + backlog::SENDERS.count, 50),
+    receivers: Users::new(backlog::RECIPIENTS.count, 50),
+    body_bytes: 256,
+    pace: Pace::PerSecond(200.0),
+};
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     let roost = Roost::start(options, options.shards).await?;
-    let (senders, receivers) = pairs(0);
     for users in [
-        cold_restart::SENDERS,
-        cold_restart::RECIPIENTS,
-        senders,
-        receivers,
+        backlog::SENDERS,
+        backlog::RECIPIENTS,
+        PAIRS.senders,
+        PAIRS.receivers,
     ] {
         roost.add_users(users).await?;
     }
@@ -31,10 +38,11 @@ pub(super) async fn run(options: &ScenarioOptions) -> Result<Run> {
     } else {
         (GIB, "1 GiB")
     };
-    cold_restart::fill_queues(&roost, bytes).await?;
+    backlog::fill_queues(&roost, bytes).await?;
     let admin = Admin::new(roost.admin_urls(), &roost.cluster.admin_token()?)?;
     let target = roost.target();
-    let window = MeasurementWindow::open("shard-split", &target, pair_load(0), options).await?;
+    let window =
+        MeasurementWindow::open("shard-split", &target, Load::Pairs(PAIRS), options).await?;
 
     // The status lists one shard that holds no users.
     let initial_shards = u32::try_from(admin.status().await?.shards.len() - 1)?;

@@ -1,9 +1,8 @@
-//! Generates the tables and charts in docs/internals/performance.md and README.md from
+//! Generates the tables and the chart in docs/internals/performance.md and README.md from
 //! `measured.json`.
 
+mod figures;
 mod markdown_insertion;
-mod performance;
-mod realistic;
 mod svg;
 mod table;
 
@@ -11,21 +10,23 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use figures::FIGURES_FILE;
 use markdown_insertion::Block;
 
 use crate::measurements::Measurement;
 
 /// Path of the published results, relative to the workspace root.
 const MEASUREMENTS_FILE: &str = "bench/measured.json";
+const CHART_FILE: &str = "docs/images/cluster-size.svg";
 
-/// Writes the charts, and inserts the tables between the documents' markers. The working directory
+/// Writes the chart, and inserts the tables between the documents' markers. The working directory
 /// must be the workspace root.
 ///
 /// # Errors
 /// Fails if a file is malformed or cannot be written.
 pub(crate) fn write(documents: &[PathBuf]) -> Result<()> {
-    let measurements = read_measurements(Path::new("."))?;
-    let blocks = blocks(&measurements)?;
+    let root = Path::new(".");
+    let blocks = blocks(root)?;
     for document in documents {
         let path = document.display();
         let text =
@@ -33,10 +34,8 @@ pub(crate) fn write(documents: &[PathBuf]) -> Result<()> {
         fs::write(document, markdown_insertion::fill(&text, &blocks)?)
             .with_context(|| format!("failed to write {path}"))?;
     }
-    for (file, image) in charts(&measurements) {
-        fs::write(file, image).with_context(|| format!("failed to write {file}"))?;
-    }
-    Ok(())
+    fs::write(CHART_FILE, svg::cluster_size(&read_measurements(root)?)?)
+        .with_context(|| format!("failed to write {CHART_FILE}"))
 }
 
 fn read_measurements(root: &Path) -> Result<Vec<Measurement>> {
@@ -46,22 +45,13 @@ fn read_measurements(root: &Path) -> Result<Vec<Measurement>> {
 }
 
 /// Returns all tables in document order.
-fn blocks(measurements: &[Measurement]) -> Result<[Block; 5]> {
+fn blocks(root: &Path) -> Result<[Block; 2]> {
+    let measurements = &read_measurements(root)?;
+    let rows = fs::read_to_string(root.join(FIGURES_FILE)).context(FIGURES_FILE)?;
     Ok([
-        Block::new("realistic", realistic::table(measurements)),
-        Block::new("goals-reached", performance::goals(measurements)?),
-        Block::new("latency-curve", performance::latency_curve(measurements)),
-        Block::new("growth", performance::growth(measurements)),
-        Block::new("systems", performance::systems(measurements)),
+        Block::new("comparison", figures::comparison(measurements)?),
+        Block::new("figures", figures::roost(measurements, &rows)?),
     ])
-}
-
-/// Returns the path and the contents of each chart.
-fn charts(measurements: &[Measurement]) -> [(&'static str, String); 2] {
-    [
-        ("docs/images/realistic.svg", realistic::plots(measurements)),
-        ("docs/images/soak.svg", realistic::soak_plots(measurements)),
-    ]
 }
 
 #[cfg(test)]
@@ -76,7 +66,7 @@ mod tests {
         // Cargo runs tests in the package's directory.
         let root = Path::new("..");
         let text = fs::read_to_string(root.join("docs/internals/performance.md"))?;
-        let blocks = blocks(&read_measurements(root)?)?;
+        let blocks = blocks(root)?;
         for document in [&text, &fs::read_to_string(root.join("README.md"))?] {
             ensure!(
                 markdown_insertion::fill(document, &blocks)? == *document,
@@ -93,14 +83,13 @@ mod tests {
     }
 
     #[test]
-    fn charts_match_the_measurements() -> Result<()> {
+    fn chart_matches_the_measurements() -> Result<()> {
         let root = Path::new("..");
-        for (file, image) in charts(&read_measurements(root)?) {
-            ensure!(
-                fs::read_to_string(root.join(file))? == image,
-                "{file} is out of date: run `cargo xtask bench --table`"
-            );
-        }
+        let chart = svg::cluster_size(&read_measurements(root)?)?;
+        ensure!(
+            fs::read_to_string(root.join(CHART_FILE))? == chart,
+            "{CHART_FILE} is out of date: run `cargo xtask bench --table`"
+        );
         Ok(())
     }
 }

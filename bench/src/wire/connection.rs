@@ -1,51 +1,26 @@
-//! Code shared by the protocol clients: a buffered TCP or TLS connection, server events, and
-//! tracking of in-flight messages.
+//! Code shared by the protocol clients: a buffered TCP connection, server events, and tracking of
+//! in-flight messages.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::{Arc, OnceLock};
 
 use anyhow::{Result, ensure};
 use bytes::BytesMut;
-use roost_client::wire::crypto_provider;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 /// Buffer space for one read.
 const READ_BUFFER_BYTES: usize = 16 << 10;
 
-enum Stream {
-    Plain(TcpStream),
-    Encrypted(Box<TlsStream<TcpStream>>),
-}
-
 pub(super) struct Connection {
-    stream: Stream,
+    stream: TcpStream,
     pub(super) input: BytesMut,
     pub(super) output: BytesMut,
 }
 
 impl Connection {
     pub(super) async fn open(server: &str) -> Result<Self> {
-        let (address, certificate) = match server.split_once(' ') {
-            Some((address, certificate)) => (address, Some(certificate)),
-            None => (server, None),
-        };
-        let stream = TcpStream::connect(address).await?;
+        let stream = TcpStream::connect(server).await?;
         stream.set_nodelay(true)?;
-        let stream = match certificate {
-            None => Stream::Plain(stream),
-            Some(certificate) => {
-                let name = ServerName::from(stream.peer_addr()?.ip());
-                let tls_stream = connector(certificate)?.connect(name, stream).await?;
-                Stream::Encrypted(Box::new(tls_stream))
-            }
-        };
         Ok(Self {
             stream,
             input: BytesMut::new(),
@@ -55,52 +30,23 @@ impl Connection {
 
     /// Sends the contents of `output`.
     pub(super) async fn flush(&mut self) -> Result<()> {
-        match &mut self.stream {
-            Stream::Plain(stream) => stream.write_all_buf(&mut self.output).await?,
-            Stream::Encrypted(stream) => {
-                stream.write_all_buf(&mut self.output).await?;
-                stream.flush().await?;
-            }
-        }
-        Ok(())
+        Ok(self.stream.write_all_buf(&mut self.output).await?)
     }
 
     /// Sends the contents of `output`, then waits for more input. Cancel-safe.
     pub(super) async fn flush_and_read(&mut self) -> Result<()> {
         self.flush().await?;
         self.input.reserve(READ_BUFFER_BYTES);
-        let bytes = match &mut self.stream {
-            Stream::Plain(stream) => stream.read_buf(&mut self.input).await?,
-            Stream::Encrypted(stream) => stream.read_buf(&mut self.input).await?,
-        };
+        let bytes = self.stream.read_buf(&mut self.input).await?;
         ensure!(bytes > 0, "the server closed the connection");
         Ok(())
     }
-}
-
-/// Returns a connector that trusts the given certificate. The configuration is cached, because a
-/// process has only one target.
-pub(crate) fn connector(certificate: impl AsRef<Path>) -> Result<TlsConnector> {
-    static CONFIG: OnceLock<Arc<ClientConfig>> = OnceLock::new();
-    if let Some(config) = CONFIG.get() {
-        return Ok(TlsConnector::from(Arc::clone(config)));
-    }
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(certificate)?)?;
-    let config = ClientConfig::builder_with_provider(crypto_provider());
-    let config = config.with_safe_default_protocol_versions();
-    let config = config?.with_root_certificates(roots).with_no_client_auth();
-    let config = CONFIG.get_or_init(|| Arc::new(config));
-    Ok(TlsConnector::from(Arc::clone(config)))
 }
 
 /// An event from the server.
 pub(crate) enum ServerEvent {
     /// The server has accepted the message in this slot of the in-flight window.
     Accepted(usize),
-    /// A message for this connection's user. It has already been acknowledged, if the protocol has
-    /// acknowledgments.
-    Delivered(Vec<u8>),
     /// An event that the benchmark does not need.
     Ignored,
 }

@@ -14,41 +14,20 @@ pub(crate) const DOMAIN: &str = "localhost";
 const ENABLE_ACKS: &str = "<enable xmlns='urn:xmpp:sm:3'/>";
 pub(crate) const ACK_REQUEST: &str = "<r xmlns='urn:xmpp:sm:3'/>";
 
-/// The stream error `<system-shutdown/>` (RFC 6120, section 4.9.3.20), after which a client should
-/// reconnect. Roost also uses it to redirect clients.
-#[derive(Debug)]
-pub(crate) struct SystemShutdown;
-
-impl std::fmt::Display for SystemShutdown {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("the server closed the stream with <system-shutdown>")
-    }
-}
-
-impl std::error::Error for SystemShutdown {}
-
 /// An XMPP connection.
 pub(crate) struct XmppClient {
     connection: Connection,
     reader: StanzaReader,
     in_flight: InFlight,
-    /// Whether the server acknowledges messages.
-    acks_enabled: bool,
 }
 
 impl XmppClient {
-    /// Connects and logs in. No messages are delivered until presence is sent.
-    pub(super) async fn open(server: &str, user: u32) -> Result<Self> {
-        Self::open_as(server, user, "bench").await
-    }
-
-    /// Like [`XmppClient::open`], but binds the given resource.
+    /// Logs in and binds a resource. No messages are delivered until presence is sent.
     pub(crate) async fn open_as(server: &str, user: u32, resource: &str) -> Result<Self> {
         let mut xmpp = Self {
             connection: Connection::open(server).await?,
             reader: StanzaReader::default(),
             in_flight: InFlight::default(),
-            acks_enabled: false,
         };
         xmpp.open_stream().await?;
         let name = name(user);
@@ -70,21 +49,7 @@ impl XmppClient {
     /// Enables server acknowledgments of accepted messages.
     pub(crate) async fn enable_acks(&mut self) -> Result<()> {
         self.write(ENABLE_ACKS);
-        self.expect("enabled").await?;
-        self.acks_enabled = true;
-        Ok(())
-    }
-
-    /// Sends initial presence, which starts delivery, beginning with queued messages.
-    pub(super) fn send_presence(&mut self) {
-        self.write("<presence/>");
-    }
-
-    /// Like [`XmppClient::send_presence`], but also waits until the server has processed the
-    /// presence. Only for users without queued messages.
-    pub(super) async fn send_presence_and_wait(&mut self) -> Result<()> {
-        self.send_presence();
-        self.expect("presence").await
+        self.expect("enabled").await
     }
 
     /// Buffers a message. XMPP carries text, so the body is sent as base64.
@@ -96,10 +61,8 @@ impl XmppClient {
         ));
         // Request an ack after every message, as if each sender were waiting for its message to be
         // accepted.
-        if self.acks_enabled {
-            self.in_flight.record_sent(slot);
-            self.write(ACK_REQUEST);
-        }
+        self.in_flight.record_sent(slot);
+        self.write(ACK_REQUEST);
     }
 
     pub(super) async fn next(&mut self) -> Result<ServerEvent> {
@@ -118,7 +81,6 @@ impl XmppClient {
                         .context("the ack has no `h` attribute")?;
                     self.in_flight.ack_up_to(handled_count);
                 }
-                "message" => return Ok(ServerEvent::Delivered(BASE64.decode(&stanza.body)?)),
                 // The server may ping to confirm that earlier messages have arrived (XEP-0199).
                 "iq" if stanza.is_request => {
                     self.write(&format!("<iq type='result' id='{}'/>", stanza.id));
@@ -187,7 +149,6 @@ struct StanzaReader {
     parser: RawParser,
     /// Number of open elements. Stanzas are direct children of the stream element.
     depth: usize,
-    in_body: bool,
     stanza: Stanza,
 }
 
@@ -202,8 +163,6 @@ pub(crate) struct Stanza {
     is_request: bool,
     /// For an ack, the number of stanzas that the server has handled.
     handled_count: Option<u64>,
-    /// For a message, its body.
-    body: String,
 }
 
 impl StanzaReader {
@@ -233,9 +192,7 @@ impl StanzaReader {
                 RawEvent::Attribute(_, (None, name), id) if self.depth == 5 && name == "id" => {
                     self.stanza.carbon_id = Some(id);
                 }
-                RawEvent::Text(_, text) if self.in_body => self.stanza.body.push_str(&text),
                 RawEvent::ElementFoot(_) => {
-                    self.in_body = false;
                     self.depth = self.depth.checked_sub(1).context("unmatched end tag")?;
                     match self.depth {
                         0 => bail!("the server closed the stream"),
@@ -252,9 +209,7 @@ impl StanzaReader {
         self.depth += 1;
         match self.depth {
             2 => self.stanza.name = name.to_owned(),
-            3 if name == "system-shutdown" => bail!(SystemShutdown),
             3 => {
-                self.in_body = name == "body";
                 let is_rejected =
                     matches!(self.stanza.name.as_str(), "error" | "failure" | "failed");
                 ensure!(!is_rejected, "the server returned an error: <{name}>");
@@ -286,27 +241,12 @@ mod tests {
     }
 
     #[test]
-    fn parses_acks_and_bodies() -> Result<()> {
-        let stanzas = read(
-            "<a h='17' xmlns='urn:xmpp:sm:3'/><message \
-             type='chat'><delay>no</delay><body>aGk=</body><x><body>no</body></x></message>",
-        )?;
-        assert_eq!(
-            (stanzas[0].name.as_str(), stanzas[0].handled_count),
-            ("a", Some(17))
-        );
-        assert_eq!(
-            (stanzas[1].name.as_str(), stanzas[1].body.as_str()),
-            ("message", "aGk=")
-        );
+    fn parses_acks_and_message_ids() -> Result<()> {
+        let stanzas =
+            read("<a h='17' xmlns='urn:xmpp:sm:3'/><message id='m'><x id='no'/></message>")?;
+        assert_eq!(stanzas[0].handled_count, Some(17));
+        assert_eq!(stanzas[1].id, "m");
         Ok(())
-    }
-
-    #[test]
-    fn distinguishes_requests_to_reconnect_from_other_errors() {
-        let should_reconnect = |text| read(text).is_err_and(|error| error.is::<SystemShutdown>());
-        assert!(should_reconnect("<stream:error><system-shutdown/>"));
-        assert!(!should_reconnect("<stream:error><conflict/>"));
     }
 
     #[test]

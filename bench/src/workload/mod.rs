@@ -35,8 +35,6 @@ use crate::wire::{Protocol, xmpp};
 
 /// Devices per shared gRPC connection. The server allows 128 concurrent calls on a connection.
 const DEVICES_PER_CONNECTION: usize = 100;
-/// Messages on their way to online users in closed loop.
-const WINDOW: usize = 500;
 /// Maximum number of messages on their way to online users in open loop. Beyond it, the run fails.
 const IN_FLIGHT_MAX: usize = 100_000;
 /// Number of users who return together during the drain, which limits the open sockets.
@@ -123,14 +121,14 @@ impl Workload {
         }
     }
 
-    /// Sends messages in closed loop, as fast as the server delivers them.
+    /// Sends messages in closed loop, with `window` of them on their way to online users.
     ///
     /// # Errors
     /// Fails if a device fails or deliveries stall.
-    pub(crate) async fn saturate(&mut self, messages: u64) -> Result<()> {
+    pub(crate) async fn saturate(&mut self, messages: u64, window: usize) -> Result<()> {
         for _ in 0..messages {
             self.wait_for("deliveries", |ledger| {
-                ledger.in_flight().saturating_sub(WINDOW)
+                ledger.in_flight().saturating_sub(window)
             })
             .await?;
             self.send_next(Instant::now())?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use roost_client::{Accounts, Trust};
 
@@ -13,6 +13,8 @@ use crate::users::{self, Users};
 
 /// Number of groups that are created concurrently.
 const GROUP_CONCURRENCY: usize = 64;
+/// File descriptors for returning users, connections that are still closing, and everything else.
+const SPARE_FILES: usize = 2_000;
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const JOIN_POLLS_MAX: u32 = 150;
 
@@ -38,6 +40,23 @@ impl Population {
     /// Spreads the active users over a larger number of accounts.
     pub(crate) fn spread_over(self, accounts: Users) -> Self {
         Self { accounts, ..self }
+    }
+
+    /// Checks that a process with this open file limit can have one connection per online device.
+    ///
+    /// # Errors
+    /// Fails if it cannot.
+    pub(crate) fn check_open_file_limit(&self, limit: u64) -> Result<()> {
+        let online = (0..self.users()).filter(|user| self.traffic.is_online[*user]);
+        let devices: usize = online.map(|user| self.traffic.device_counts[user]).sum();
+        let required = devices + SPARE_FILES;
+        ensure!(
+            required as u64 <= limit,
+            "{} users need {required} open files, but the limit is {limit}; raise it with \
+             `ulimit -Hn`, or lower --users",
+            self.users()
+        );
+        Ok(())
     }
 
     /// Creates the accounts, second devices and groups.
@@ -83,5 +102,23 @@ impl Population {
             }
         }
         bail!("timed out waiting for the members of {address} to join")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn default_population_fits_in_20000_open_files() {
+        let options = crate::RunArgs::parse_from(["run"]).options;
+        let fits = |options: &ScenarioOptions| {
+            let population = Population::new(options, Mix::Direct);
+            population.check_open_file_limit(20_000).is_ok()
+        };
+        assert!(fits(&options));
+        assert!(!fits(&options.with_users(21_000)));
     }
 }

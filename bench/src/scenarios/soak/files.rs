@@ -1,59 +1,66 @@
-//! An HTTP/1.1 connection with one request in flight at a time.
+//! Uploads and downloads over one HTTP/1.1 connection.
 
 use anyhow::{Context as _, Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufStream};
 use tokio::net::TcpStream;
 
-/// Read buffer size.
-const READ_BUFFER_BYTES: usize = 256 << 10;
+use crate::users;
 
-pub(crate) struct HttpClient {
+/// A user's connection to a node's web port.
+pub(super) struct FileClient {
     stream: BufStream<TcpStream>,
-    buffer: Vec<u8>,
+    authorization: String,
 }
 
-/// The parts of a response that the benchmark needs.
-pub(crate) struct HttpResponse {
-    pub(crate) location: String,
-    pub(crate) body_bytes: u64,
+struct Response {
+    location: String,
+    body: Vec<u8>,
 }
 
-impl HttpClient {
-    /// Connects to the given `host:port`.
-    pub(crate) async fn open(server: &str) -> Result<Self> {
-        let stream = TcpStream::connect(server).await?;
+impl FileClient {
+    pub(super) async fn open(web_url: &str, user: u32) -> Result<Self> {
+        let stream = TcpStream::connect(web_url.trim_start_matches("http://")).await?;
         stream.set_nodelay(true)?;
+        let key = STANDARD.encode(users::key(user));
+        let login = format!("{}/{}:{key}", users::name(user), users::DEVICE);
         Ok(Self {
-            stream: BufStream::with_capacity(READ_BUFFER_BYTES, READ_BUFFER_BYTES, stream),
-            buffer: vec![0; READ_BUFFER_BYTES],
+            stream: BufStream::new(stream),
+            authorization: format!("Authorization: Basic {}", STANDARD.encode(login)),
         })
     }
 
-    /// Starts a request with a body of `body_bytes`. `head` is the request line and headers,
-    /// without a trailing line break.
-    pub(crate) async fn begin_request(&mut self, head: &str, body_bytes: usize) -> Result<()> {
-        let head = format!("{head}\r\nHost: bench\r\nContent-Length: {body_bytes}\r\n\r\n");
-        self.stream.write_all(head.as_bytes()).await?;
-        Ok(self.stream.flush().await?)
+    /// Uploads a file and returns its path.
+    pub(super) async fn upload(&mut self, content: &[u8]) -> Result<String> {
+        let create = format!("POST /media HTTP/1.1\r\nUpload-Length: {}", content.len());
+        let path = self.request(&create, &[]).await?.location;
+        let append = format!(
+            "PATCH {path} HTTP/1.1\r\nUpload-Offset: 0\r\n\
+             Content-Type: application/offset+octet-stream"
+        );
+        self.request(&append, content).await?;
+        Ok(path)
     }
 
-    /// Sends a chunk of the body.
-    pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        self.stream.write_all(bytes).await?;
-        Ok(self.stream.flush().await?)
+    pub(super) async fn download(&mut self, path: &str) -> Result<Vec<u8>> {
+        let head = format!("GET {path} HTTP/1.1");
+        Ok(self.request(&head, &[]).await?.body)
     }
 
-    /// Sends a complete request and reads the response.
-    pub(crate) async fn request(&mut self, head: &str, body: &[u8]) -> Result<HttpResponse> {
-        self.begin_request(head, body.len()).await?;
-        self.write(body).await?;
+    /// Sends a request. `head` is the request line and headers, without a trailing line break.
+    async fn request(&mut self, head: &str, body: &[u8]) -> Result<Response> {
+        let (authorization, length) = (&self.authorization, body.len());
+        let headers =
+            format!("{head}\r\n{authorization}\r\nHost: bench\r\nContent-Length: {length}\r\n\r\n");
+        self.stream.write_all(headers.as_bytes()).await?;
+        self.stream.write_all(body).await?;
+        self.stream.flush().await?;
         self.read_response().await.with_context(|| head.to_owned())
     }
 
-    async fn read_response(&mut self) -> Result<HttpResponse> {
-        let mut line = String::new();
-        let mut location = String::new();
-        let mut body_bytes = 0;
+    async fn read_response(&mut self) -> Result<Response> {
+        let (mut line, mut location, mut body) = (String::new(), String::new(), Vec::new());
         self.stream.read_line(&mut line).await?;
         let is_success = line
             .split(' ')
@@ -68,20 +75,11 @@ impl HttpClient {
             };
             match &*name.to_ascii_lowercase() {
                 "location" => location = value.to_owned(),
-                "content-length" => body_bytes = value.parse()?,
+                "content-length" => body.resize(value.parse()?, 0),
                 _ => {}
             }
         }
-        let mut remaining = body_bytes;
-        while remaining > 0 {
-            let chunk_bytes = self.buffer.len().min(remaining as usize);
-            let count = self.stream.read(&mut self.buffer[..chunk_bytes]).await?;
-            ensure!(count > 0, "truncated response");
-            remaining -= count as u64;
-        }
-        Ok(HttpResponse {
-            location,
-            body_bytes,
-        })
+        self.stream.read_exact(&mut body).await?;
+        Ok(Response { location, body })
     }
 }

@@ -8,9 +8,9 @@ use roost_client::wire::v1::Send;
 use roost_client::{Accounts, Credentials, NewDevice};
 use roost_dev_cluster::SmsSink;
 
+use super::files::FileClient;
 use super::single_send::{RESPONSE_TIMEOUT, send};
 use crate::roost::Roost;
-use crate::scenarios::files::FileServers;
 use crate::users::{FIRST_SENDER, Users};
 use crate::workload::random_body;
 
@@ -97,11 +97,10 @@ impl<'a> Guests<'a> {
 
     /// Uploads a file, sends it, and downloads it again.
     async fn send_file(&self, number: usize, guest: &Credentials) -> Result<()> {
-        let servers = FileServers::of(self.roost);
-        let mut http = servers.open(number).await?;
-        let path = servers
-            .upload(&mut http, HOST, 0, &random_body(FILE_BYTES))
-            .await?;
+        let nodes = self.roost.cluster.nodes();
+        let mut files = FileClient::open(&nodes[number % nodes.len()].web_url(), HOST).await?;
+        let content = random_body(FILE_BYTES);
+        let path = files.upload(&content).await?;
         let file_id = path.rsplit('/').next().unwrap_or_default().to_owned();
         send(
             self.roost,
@@ -112,12 +111,9 @@ impl<'a> Guests<'a> {
             },
         )
         .await?;
-        let response = http
-            .request(&servers.request_head("GET", &path, HOST), &[])
-            .await?;
         ensure!(
-            response.body_bytes == FILE_BYTES as u64,
-            "{path} has the wrong size"
+            files.download(&path).await? == content,
+            "{path} has changed"
         );
         Ok(())
     }

@@ -6,7 +6,8 @@
 //! Settings shorten the periods in proportion to the run, and the nodes' [`clock`] skips days.
 
 mod clock;
-pub(crate) mod curves;
+mod curves;
+mod files;
 mod guests;
 mod jobs;
 mod marked_bodies;
