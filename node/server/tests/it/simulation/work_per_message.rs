@@ -16,7 +16,7 @@ use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{ChangeGroup, GroupEdit, command};
 use roost_proto::v1::client_frame::Frame as ToServer;
 use roost_proto::v1::server_frame::Frame as FromServer;
-use roost_proto::v1::{Ack, Cursor, Entries, Kind, ReadMark, ReceiptAck, Status};
+use roost_proto::v1::{Ack, Cursor, Entries, Entry, Kind, ReadMark, ReceiptAck, Status};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::client::{Account, ClientConnection};
@@ -101,6 +101,54 @@ fn group_of_200() {
     };
     check(load, [1.14, 0.2, 4.39, 4.8, 843.0]);
     check(Load { shards: 4, ..load }, [0.99, 0.081, 3.56, 2.56, 517.0]);
+}
+
+/// A sent copy waits for its destination's next log entry, but must not hold up a group message
+/// that follows it in the outbox.
+#[test]
+fn group_message_does_not_wait_behind_a_sent_copy() {
+    let load = Load {
+        shards: 4,
+        users: 12,
+        devices: 2,
+        is_group: true,
+        ..DIRECT
+    };
+    run::runtime().block_on(async {
+        let (scenario, accounts) = set_up(load).await;
+        let shard = |id: &str| ShardId::of_str(id, load.shards);
+        let find = |is_with_group| {
+            let is_match = |n: &usize| (shard(&user(*n)) == shard(GROUP)) == is_with_group;
+            (0..load.users).find(is_match).expect("users are spread")
+        };
+        let (near, far) = (find(true), find(false));
+        let (near_conn, welcome) = connect(&scenario, 0, &accounts[near]).await;
+        let (mut far_conn, _) = connect(&scenario, 0, &accounts[far]).await;
+        let now_ms = welcome.server_time_ms;
+        let mut latencies = Vec::new();
+        // An idle shard proposes the first copy at once, so it is the second that waits.
+        for (position, copies) in [(1, 0), (2, 2)] {
+            sleep(SETTLE_TIME).await;
+            for copy in 1..=copies {
+                sleep(Duration::from_millis(20)).await;
+                far_conn.send_frame(message(&user(near), copy, now_ms));
+                while !matches!(
+                    far_conn.next_frame().await.expect("it is open"),
+                    FromServer::Send(_)
+                ) {}
+            }
+            let start = Instant::now();
+            near_conn.send_frame(message(GROUP, position, now_ms));
+            let is_from_near =
+                |entry: &Entry| entry.envelope.iter().any(|it| it.from == user(near));
+            while !matches!(
+                far_conn.next_frame().await.expect("it is open"),
+                FromServer::Entries(it) if it.entries.iter().any(is_from_near)
+            ) {}
+            latencies.push(start.elapsed());
+        }
+        assert!(latencies[1] < 2 * latencies[0], "{latencies:?}");
+    });
 }
 
 /// Compares the counts per delivery with `expected`, in the order of [`COUNT_NAMES`].
