@@ -6,8 +6,8 @@ use crate::measurements::{Measurement, ROOST, find};
 use crate::scenarios::cluster_size::{SIZES, cost_metric};
 
 /// Position of the bars' origin, and the length of the longest run, in pixels.
-const BAR_X: f64 = 150.0;
-const BAR_WIDTH: f64 = 320.0;
+const BAR_X: f64 = 165.0;
+const BAR_WIDTH: f64 = 305.0;
 
 /// Renders a bar for each size's median, with a dot for each run. The white background keeps it
 /// legible in dark themes.
