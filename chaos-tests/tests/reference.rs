@@ -23,7 +23,8 @@ fn reference_is_up_to_date() -> Result<()> {
 
 The results of `cargo xtask chaos --matrix`, from `chaos-tests/matrix.jsonl`. *Unavailable* is the
 longest period in which a shard with a quorum did not respond. *Recovery* is the time until the
-cluster was healthy again.
+cluster was healthy again. If the cluster reports during a fault that a node is safe to stop, that
+node is killed too, and the figures include its failover.
 
 {results}
 ## Scenarios
